@@ -19,6 +19,9 @@ pub(crate) const ALL_OFF_REMEDY: &str =
 /// stranger may be able to cause one, but the summary mentions it.
 pub(crate) const SERVER_ERRORS: &str = "server-errors";
 
+/// The kind of the note about an API that is down, which the summary mentions too.
+pub(crate) const UPSTREAM_UNREACHABLE: &str = "upstream-unreachable";
+
 /// The report on one instance. `docs/reference/report.md` describes each member.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Report {
@@ -28,6 +31,8 @@ pub(crate) struct Report {
     pub(crate) store_id: Option<String>,
     /// The number of unknown outcomes in the store, including those of other instances.
     pub(crate) unknown_records: u32,
+    /// The suspected duplicates of the last hour. The notes of the routes count since startup.
+    pub(crate) recent_suspected_duplicates: u64,
     pub(crate) problems: Vec<Finding>,
     pub(crate) notes: Vec<Finding>,
     pub(crate) routes: Vec<RouteReport>,

@@ -11,7 +11,9 @@ use super::{
     error::CliError,
     output::{self, Format},
 };
-use crate::report::{Finding, Report, Requests, RouteReport, SERVER_ERRORS, requests};
+use crate::report::{
+    Finding, Report, Requests, RouteReport, SERVER_ERRORS, UPSTREAM_UNREACHABLE, requests,
+};
 
 /// Show an instance's problems, and the counts of each route
 ///
@@ -70,6 +72,8 @@ fn render(report: &Report) -> String {
 }
 
 fn summary(report: &Report) -> String {
+    let has_note = |kind: &str| report.notes.iter().any(|note| note.kind == kind);
+
     let mut parts = Vec::new();
     if report.problem_count() > 0 {
         parts.push(problems_text(report));
@@ -78,15 +82,26 @@ fn summary(report: &Report) -> String {
         let unknown = output::pluralize(report.unknown_records as usize, "unknown outcome");
         parts.push(format!("{unknown} to resolve"));
     }
-    if report.notes.iter().any(|note| note.kind == SERVER_ERRORS) {
-        let stored = if parts.is_empty() { "Stored" } else { "stored" };
-        parts.push(format!("{stored} server errors to check"));
+    if report.recent_suspected_duplicates > 0 {
+        let count = output::pluralize(report.recent_suspected_duplicates, "suspected duplicate");
+        parts.push(format!("{count} in the last hour"));
+    }
+    if has_note(SERVER_ERRORS) {
+        parts.push("stored server errors to check".to_owned());
+    }
+    if has_note(UPSTREAM_UNREACHABLE) {
+        parts.push("the API is unreachable".to_owned());
     }
 
     if parts.is_empty() {
         return problems_text(report);
     }
-    parts.join(", and ")
+
+    let mut summary = parts.join(", and ");
+    if let Some(first_letter) = summary.get_mut(..1) {
+        first_letter.make_ascii_uppercase();
+    }
+    summary
 }
 
 fn problems_text(report: &Report) -> String {

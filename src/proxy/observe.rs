@@ -39,6 +39,7 @@ pub(super) struct Observations {
     executions: RecentExecutions,
     unmatched: Mutex<UnmatchedPaths>,
     bypassed: Mutex<RecentCount<{ INCIDENT_PERIOD.as_secs() / 60 }>>,
+    suspected_duplicates: Mutex<RecentCount<60>>,
     stored_server_errors: Mutex<RecentCount<60>>,
     replayed_server_errors: Mutex<RecentCount<60>>,
 }
@@ -129,6 +130,7 @@ impl Observations {
         if let Some(started) = &request.started {
             let is_suspected = self.executions.insert(started, timestamp::now(), effect);
             if is_suspected {
+                self.suspected_duplicates.lock().add(timestamp::now());
                 config
                     .route_metrics(route)
                     .record(RouteEvent::SuspectedDuplicate);
@@ -154,9 +156,11 @@ impl Observations {
 
     /// Adds what is not about one route to `report`.
     pub(super) fn add_to(&self, report: &mut Report) {
+        let now = timestamp::now();
+        report.recent_suspected_duplicates = self.suspected_duplicates.lock().total(now);
         report.unmatched = self.unmatched.lock().busiest();
 
-        let bypassed = self.bypassed.lock().total(timestamp::now());
+        let bypassed = self.bypassed.lock().total(now);
         if bypassed > 0 {
             let message = format!(
                 "{} bypassed the store in the last 24 hours",
@@ -168,8 +172,8 @@ impl Observations {
                 .push(Finding::new("bypassed", message).remedy(remedy));
         }
 
-        let stored = self.stored_server_errors.lock().total(timestamp::now());
-        let replays = self.replayed_server_errors.lock().total(timestamp::now());
+        let stored = self.stored_server_errors.lock().total(now);
+        let replays = self.replayed_server_errors.lock().total(now);
         if stored > 0 || replays > 0 {
             let message = format!(
                 "in the last hour, {} got a server error that was stored, and {} got a replay of \

@@ -11,7 +11,9 @@ use oncegate_core::{
 
 use super::{ConfigSnapshot, Proxy};
 use crate::{
-    report::{ALL_OFF, ALL_OFF_REMEDY, Finding, Report, RouteReport, requests},
+    report::{
+        ALL_OFF, ALL_OFF_REMEDY, Finding, Report, RouteReport, UPSTREAM_UNREACHABLE, requests,
+    },
     runtime::boot_time::BootTime,
     telemetry::timestamp,
     upstream::Upstream,
@@ -109,7 +111,7 @@ impl Proxy {
 
 fn upstream_notes(upstream: &Upstream) -> Vec<Finding> {
     let unreachable = |message| {
-        Finding::new("upstream-unreachable", message)
+        Finding::new(UPSTREAM_UNREACHABLE, message)
             .remedy("check the API and `upstream.url`, or run `oncegate doctor`")
     };
     let mut notes = Vec::new();

@@ -38,10 +38,11 @@ const DEFAULTS = "_defaults";
 /** Returns the name under which a route is shown. */
 export const routeLabel = (name) => (name === DEFAULTS ? "All other requests" : name);
 
-export function countRecords(count) {
-  const noun = count === 1 ? "record" : "records";
-  return `${count.toLocaleString()} ${noun}`;
+export function pluralize(count, noun) {
+  return `${count.toLocaleString()} ${noun}${count === 1 ? "" : "s"}`;
 }
+
+export const countRecords = (count) => pluralize(count, "record");
 
 const RELATIVE_TIME = new Intl.RelativeTimeFormat("en");
 const SECOND = { name: "second", seconds: 1 };

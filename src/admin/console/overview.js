@@ -2,7 +2,7 @@
 // polls.
 
 import { request } from "./api.js";
-import { byId, element, relativeTime, routeLabel, svgElement } from "./dom.js";
+import { byId, element, pluralize, relativeTime, routeLabel, svgElement } from "./dom.js";
 
 export const POLL_SECONDS = 5;
 const TIMELINE_SECONDS = 300;
@@ -68,29 +68,36 @@ function showFigure(id, text, tone) {
 }
 
 /** Shows the problems of the instance and of all routes, and then the instance's notes. */
-function showFindings({ problems, notes, routes, unknown_records: unknown }, { ready }) {
+function showFindings(report, { ready }) {
+  const { problems, notes, routes } = report;
+  const hasNote = (name) => notes.some(({ kind }) => kind === name);
+
   const nodes = problems.map((problem) => finding("Problem", "notice error", problem));
   for (const route of routes) {
     const label = `Problem in ${routeLabel(route.name)}`;
     nodes.push(...route.problems.map((problem) => finding(label, "notice error", problem)));
   }
 
-  if (unknown) {
-    const text = `${unknown.toLocaleString()} unknown outcome${unknown === 1 ? "" : "s"} to resolve`;
-    nodes.push(banner("#unknown", text));
+  if (report.unknown_records) {
+    const count = pluralize(report.unknown_records, "unknown outcome");
+    nodes.push(banner("#unknown", `${count} to resolve`));
   }
-  if (notes.some(({ kind }) => kind === "server-errors")) {
-    nodes.push(banner("#errors", "Stored server errors to check"));
+  if (report.recent_suspected_duplicates) {
+    const count = pluralize(report.recent_suspected_duplicates, "suspected duplicate");
+    nodes.push(headline("warning", `${count} in the last hour`));
   }
+  if (hasNote("server-errors")) nodes.push(banner("#errors", "Stored server errors to check"));
+  if (hasNote("upstream-unreachable")) nodes.push(headline("error", "The API is unreachable"));
 
   if (!nodes.length) {
-    // Green would distract from a note such as an unreachable API.
+    // Green would distract from a note such as a store that is not durable.
     const tone = ready && !notes.length ? "success" : "neutral";
-    nodes.push(element("strong", { class: `notice ${tone}` }, "No problems found"));
+    nodes.push(headline(tone, "No problems found"));
   }
   byId("findings").replaceChildren(...nodes, ...notes.map(note));
 }
 
+const headline = (tone, text) => element("strong", { class: `notice ${tone}` }, text);
 const banner = (href, text) => element("a", { class: "notice warning", href }, text);
 
 function showInstance({ ready, reasons, version, since, routes, configuration: { store } }) {

@@ -427,12 +427,13 @@ const scenarios = {
     const page = await open(browser);
     await signIn(page);
     await waitForText(page, "the API was unreachable");
-    assert.equal(await page.locator("#findings .success").count(), 0);
+    const headlines = await page.locator("#findings > strong").allTextContents();
+    assert.deepEqual(headlines, ["1 suspected duplicate in the last hour", "The API is unreachable"]);
     await screenshot(page, "api-down");
 
     await page.route(/\/report$/, (route) => route.abort());
     await waitForFigure(page, "health", "Unreachable");
-    assert.equal(await page.getByText("No problems found").count(), 0);
+    assert.equal(await page.locator("#findings > *").count(), 0);
   },
 
   async demo(browser) {

@@ -298,6 +298,8 @@ fn unreachable_api_is_a_note_until_it_is_reached() {
         kinds(&report::fetch(&proxy)["notes"]),
         ["upstream-unreachable"]
     );
+    let text = report::report(&proxy, &["--check"]);
+    assert!(text.contains("\nThe API is unreachable\n"), "{text}");
 
     upstream.restart();
     proxy.send(&Req::pay("k")).expect(201, "", "executed");
