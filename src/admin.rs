@@ -2,8 +2,8 @@
 //! console.
 //!
 //! It has its own listener and limits, so it stays reachable when the proxy is overloaded. Health
-//! checks, `/metrics` and static files are unauthenticated. All other endpoints require the admin
-//! token and are disabled without one.
+//! checks, `/metrics` and static files are unauthenticated. All other endpoints require a token
+//! and are disabled without one.
 
 pub(crate) mod age;
 pub(crate) mod api_types;
@@ -19,12 +19,9 @@ mod records;
 mod server;
 pub(crate) mod token_file;
 
-use std::{
-    net::SocketAddr,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering::Relaxed},
 };
 
 use arc_swap::ArcSwap;
@@ -45,7 +42,7 @@ use tokio::{
 
 use self::{
     api_types::{ReloadQuery, Reloaded},
-    auth::Auth,
+    auth::{Auth, Operator},
     error::ApiError,
     extract::Json,
     readiness::{NotReady, ReadinessCheck, StoreCheck},
@@ -59,7 +56,7 @@ use crate::{
     telemetry::{log::with_sources, metrics::Metrics, timestamp},
 };
 
-/// The `[admin]` section of the configuration. `Debug` redacts the token.
+/// The `[admin]` section of the configuration. `Debug` redacts the tokens.
 #[derive(Clone, PartialEq, Eq, derive_more::Debug)]
 pub struct Settings {
     /// The listen address, or `None` for `"off"`.
@@ -69,6 +66,9 @@ pub struct Settings {
     pub token: Option<String>,
     /// The file that supplies the token if `token` is `None`.
     pub token_file: Option<TokenFile>,
+    /// The bearer token that allows only GET requests, or `None` if it is unset or empty.
+    #[debug("{:?}", read_token.as_ref().map(|_| "***"))]
+    pub read_token: Option<String>,
     /// Whether `GET /records/{id}/response` is allowed.
     pub show_responses: bool,
 }
@@ -90,6 +90,12 @@ impl Settings {
         };
 
         match file.read_or_create() {
+            // Validation rejects this, unless the file is a pipe or has changed since.
+            Ok(token) if self.read_token.as_ref() == Some(&token) => tracing::warn!(
+                path = ?file.path,
+                "admin.read_token must differ from the token in admin.token_file, so that token \
+                 can only read"
+            ),
             Ok(token) => self.token = Some(token),
             Err(error) => tracing::warn!(
                 path = ?file.path,
@@ -156,7 +162,7 @@ impl Admin {
     /// Applies `settings`, except for the listen address, which requires a restart.
     pub(crate) fn apply_settings(&self, settings: &Settings) {
         self.show_responses.store(settings.show_responses, Relaxed);
-        self.auth.set_token(settings.token.as_deref());
+        self.auth.set_tokens(settings);
     }
 
     /// Sets what `/overview` shows, and the dependencies that `/readyz` checks. The store and the
@@ -192,7 +198,7 @@ impl Admin {
         server::serve(listener, self.router(), Arc::clone(&self.auth), stop).await;
     }
 
-    /// Returns all endpoints. Each request must have the client's [`SocketAddr`] as an extension.
+    /// Returns all endpoints. Each request must have the client's `SocketAddr` as an extension.
     fn router(self: &Arc<Self>) -> Router {
         let token_endpoints: Router = Router::new()
             .merge(records::router())
@@ -289,9 +295,9 @@ async fn openapi() -> impl IntoResponse {
 
 async fn drain(
     State(admin): State<Arc<Admin>>,
-    Extension(peer): Extension<SocketAddr>,
+    Extension(operator): Extension<Operator>,
 ) -> impl IntoResponse {
-    audit::requested(peer, "drain", "drain requested");
+    audit::requested(operator, "drain", "drain requested");
 
     // The phase changes before the response is sent, so that `/readyz` already fails when the
     // client receives the 202.
@@ -303,11 +309,11 @@ async fn drain(
 
 async fn reload(
     State(admin): State<Arc<Admin>>,
-    Extension(peer): Extension<SocketAddr>,
+    Extension(operator): Extension<Operator>,
     query: Result<Query<ReloadQuery>, QueryRejection>,
 ) -> Result<Json<Reloaded>, ApiError> {
     let Query(query) = query?;
-    audit::requested(peer, "reload", "reload requested");
+    audit::requested(operator, "reload", "reload requested");
 
     // `request` is dropped unanswered if the reload is skipped or interrupted, or if the send fails
     // because this instance never reloads. `reply` then yields an error.
@@ -333,7 +339,10 @@ async fn reload(
     }
 }
 
-async fn overview(State(admin): State<Arc<Admin>>) -> impl IntoResponse {
+async fn overview(
+    State(admin): State<Arc<Admin>>,
+    Extension(operator): Extension<Operator>,
+) -> impl IntoResponse {
     let reasons = admin.readiness_check.reasons(StoreCheck::Include).await;
     let descriptions: Vec<_> = reasons.into_iter().map(NotReady::description).collect();
 
@@ -341,6 +350,7 @@ async fn overview(State(admin): State<Arc<Admin>>) -> impl IntoResponse {
         "version": env!("CARGO_PKG_VERSION"),
         "since": timestamp::rfc3339(admin.metrics.started_at),
         "now": timestamp::rfc3339(timestamp::now()),
+        "role": operator.role.as_ref(),
         "show_responses": admin.show_responses.load(Relaxed),
         "ready": descriptions.is_empty(),
         "reasons": descriptions,

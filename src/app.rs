@@ -353,7 +353,8 @@ impl App {
             ),
         }
 
-        if self.settings.admin.listen.is_some() && self.settings.admin.token.is_none() {
+        let admin = &self.settings.admin;
+        if admin.listen.is_some() && admin.token.is_none() && admin.read_token.is_none() {
             tracing::info!(
                 "admin.token is not set: the admin API serves only health checks and /metrics"
             );

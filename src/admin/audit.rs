@@ -11,14 +11,17 @@ use std::{
 use http::StatusCode;
 use oncegate_core::idempotency::RecordId;
 
-use super::api_types::PurgeRequest;
+use super::{
+    api_types::PurgeRequest,
+    auth::{Operator, Role},
+};
 use crate::telemetry::{LogLimiter, log::AUDIT_TARGET};
 
 const MAX_LOGGED_PATH_BYTES: usize = 200;
 
 /// An operator's attempt to change a record.
 pub(super) struct AuditEntry<'a> {
-    pub(super) peer: SocketAddr,
+    pub(super) operator: Operator,
     /// `resolve` or `release`.
     pub(super) action: &'static str,
     pub(super) record_id: RecordId,
@@ -35,7 +38,8 @@ impl AuditEntry<'_> {
         tracing::info!(
             target: AUDIT_TARGET,
             audit = true,
-            peer = %self.peer,
+            peer = %self.operator.peer,
+            role = self.operator.role.as_ref(),
             action = self.action,
             record_id = %self.record_id,
             route = self.route,
@@ -52,7 +56,8 @@ impl AuditEntry<'_> {
         tracing::info!(
             target: AUDIT_TARGET,
             audit = true,
-            peer = %self.peer,
+            peer = %self.operator.peer,
+            role = self.operator.role.as_ref(),
             action = self.action,
             record_id = %self.record_id,
             route = self.route,
@@ -65,13 +70,20 @@ impl AuditEntry<'_> {
     }
 }
 
-pub(super) fn requested(peer: SocketAddr, action: &str, message: &str) {
-    tracing::info!(target: AUDIT_TARGET, audit = true, %peer, action, "{message}");
+pub(super) fn requested(operator: Operator, action: &str, message: &str) {
+    tracing::info!(
+        target: AUDIT_TARGET,
+        audit = true,
+        peer = %operator.peer,
+        role = operator.role.as_ref(),
+        action,
+        "{message}"
+    );
 }
 
 /// Logs a request for a stored response, which was shown unless there is an `error`.
 pub(super) fn response_read(
-    peer: SocketAddr,
+    operator: Operator,
     record_id: RecordId,
     route: Option<&str>,
     error: Option<&str>,
@@ -84,7 +96,8 @@ pub(super) fn response_read(
     tracing::info!(
         target: AUDIT_TARGET,
         audit = true,
-        %peer,
+        peer = %operator.peer,
+        role = operator.role.as_ref(),
         action = "read",
         %record_id,
         route,
@@ -95,7 +108,7 @@ pub(super) fn response_read(
 
 /// Logs one purge request, which deleted `purged` records before it ended or failed with `error`.
 pub(super) fn purge_ended(
-    peer: SocketAddr,
+    operator: Operator,
     request: &PurgeRequest,
     purged: usize,
     error: Option<&str>,
@@ -105,7 +118,8 @@ pub(super) fn purge_ended(
     tracing::info!(
         target: AUDIT_TARGET,
         audit = true,
-        %peer,
+        peer = %operator.peer,
+        role = operator.role.as_ref(),
         action = "purge",
         route = request.route,
         statuses,
@@ -130,6 +144,7 @@ impl RejectionLog {
     pub(super) fn log(
         &self,
         peer: SocketAddr,
+        role: Option<Role>,
         method: &http::Method,
         path: &str,
         status: StatusCode,
@@ -147,6 +162,7 @@ impl RejectionLog {
             target: AUDIT_TARGET,
             audit = true,
             %peer,
+            role = role.as_ref().map(Role::as_ref),
             %method,
             path = truncated_path,
             status = status.as_u16(),

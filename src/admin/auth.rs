@@ -1,50 +1,93 @@
-//! The admin bearer token: generates it, and authenticates requests with it.
+//! The admin API's bearer tokens: generates one, and authorizes requests with them.
 
 use std::{io, net::SocketAddr, sync::Arc};
 
-use arc_swap::ArcSwapOption;
+use arc_swap::ArcSwap;
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use axum::{
     Extension,
     extract::{Request, State},
 };
-use http::{HeaderMap, StatusCode, header};
+use http::{HeaderMap, Method, StatusCode, header};
 use oncegate_core::idempotency::identity::caller::bearer_token;
 use sha2::{Digest, Sha256};
 
-use super::{audit::RejectionLog, error::ApiError};
+use super::{Settings, audit::RejectionLog, error::ApiError};
 
-/// Checks requests against the current value of `admin.token`.
+/// What a token allows.
+#[derive(Clone, Copy, Debug, strum::AsRefStr)]
+#[strum(serialize_all = "lowercase")]
+pub(super) enum Role {
+    Read,
+    Admin,
+}
+
+impl Role {
+    fn allows(self, method: &Method) -> bool {
+        match self {
+            Self::Read => method == Method::GET || method == Method::HEAD,
+            Self::Admin => true,
+        }
+    }
+}
+
+/// The sender of an authorized request, which has it as an extension.
+#[derive(Clone, Copy)]
+pub(super) struct Operator {
+    pub(super) peer: SocketAddr,
+    pub(super) role: Role,
+}
+
+struct Token {
+    /// Hashes are compared so that timing reveals neither the token's content nor its length.
+    hash: [u8; 32],
+    role: Role,
+}
+
+/// Checks requests against the current values of `admin.token` and `admin.read_token`.
 #[derive(Default)]
 pub(super) struct Auth {
-    /// Hashes are compared so that timing reveals neither the token's content nor its length.
-    token_hash: ArcSwapOption<[u8; 32]>,
+    tokens: ArcSwap<Vec<Token>>,
     rejections: RejectionLog,
 }
 
 impl Auth {
-    /// Replaces the token. Without one, every request fails [`Self::check`].
-    pub(super) fn set_token(&self, token: Option<&str>) {
-        let hash = token.map(|token| Arc::new(Sha256::digest(token).into()));
-        self.token_hash.store(hash);
+    /// Replaces the tokens. Without any, every request fails [`Self::check`].
+    pub(super) fn set_tokens(&self, settings: &Settings) {
+        let mut tokens = Vec::new();
+        for (token, role) in [
+            (&settings.read_token, Role::Read),
+            (&settings.token, Role::Admin),
+        ] {
+            if let Some(token) = token {
+                let hash = Sha256::digest(token).into();
+                tokens.push(Token { hash, role });
+            }
+        }
+        self.tokens.store(Arc::new(tokens));
     }
 
-    /// Checks that a request with these `headers` may use the endpoints that need the token.
+    /// Checks that a request may use the endpoints that need a token, and returns its role.
     ///
     /// # Errors
-    /// Fails with 401 if the token is missing or incorrect, and with 403 if no token is configured
-    /// or the request comes from another site.
-    pub(super) fn check(&self, headers: &HeaderMap) -> Result<(), ApiError> {
-        let Some(expected_hash) = self.token_hash.load_full() else {
+    /// Fails with 401 if the token is missing or incorrect. Fails with 403 if no token is
+    /// configured, the token does not allow `method`, or the request comes from another site.
+    pub(super) fn check(&self, method: &Method, headers: &HeaderMap) -> Result<Role, ApiError> {
+        if self.tokens.load().is_empty() {
             let detail = "This endpoint is disabled because `admin.token` is not set. Only health \
                           checks and /metrics work without a token.";
             return Err(ApiError::new(StatusCode::FORBIDDEN, detail));
-        };
+        }
 
-        if !has_token(headers, &expected_hash) {
+        let Some(role) = self.role(headers) else {
             let detail = "The admin token is missing or incorrect. Send the value of `admin.token` \
                           as `Authorization: Bearer TOKEN`.";
             return Err(ApiError::new(StatusCode::UNAUTHORIZED, detail));
+        };
+
+        if !role.allows(method) {
+            let detail = "`admin.read_token` allows only GET requests. Use the admin token.";
+            return Err(ApiError::new(StatusCode::FORBIDDEN, detail));
         }
 
         // A request from another site is rejected even with a valid token.
@@ -59,16 +102,19 @@ impl Auth {
             return Err(ApiError::new(StatusCode::FORBIDDEN, detail));
         }
 
-        Ok(())
+        Ok(role)
     }
-}
 
-fn has_token(headers: &HeaderMap, expected_hash: &[u8; 32]) -> bool {
-    let Ok(Some(token)) = bearer_token(headers) else {
-        return false;
-    };
+    /// Returns the role of the token in `headers`, or `None` if it is missing or incorrect.
+    fn role(&self, headers: &HeaderMap) -> Option<Role> {
+        let hash = Sha256::digest(bearer_token(headers).ok()??);
 
-    verify_slices_are_equal(&Sha256::digest(token), expected_hash).is_ok()
+        self.tokens
+            .load()
+            .iter()
+            .find(|token| verify_slices_are_equal(&hash, &token.hash).is_ok())
+            .map(|token| token.role)
+    }
 }
 
 /// Returns whether a browser may have sent the request for a page of another origin.
@@ -97,16 +143,21 @@ fn is_cross_origin(headers: &HeaderMap) -> bool {
 pub(super) async fn require_token(
     State(auth): State<Arc<Auth>>,
     Extension(peer): Extension<SocketAddr>,
-    request: Request,
+    mut request: Request,
 ) -> Result<Request, ApiError> {
-    if let Err(error) = auth.check(request.headers()) {
-        let path = request.uri().path();
-        auth.rejections
-            .log(peer, request.method(), path, error.status);
-        return Err(error);
+    match auth.check(request.method(), request.headers()) {
+        Ok(role) => {
+            request.extensions_mut().insert(Operator { peer, role });
+            Ok(request)
+        }
+        Err(error) => {
+            let role = auth.role(request.headers());
+            let path = request.uri().path();
+            auth.rejections
+                .log(peer, role, request.method(), path, error.status);
+            Err(error)
+        }
     }
-
-    Ok(request)
 }
 
 /// Returns 256 random bits as hexadecimal digits.

@@ -13,7 +13,7 @@ mod resolve_release;
 mod response;
 mod view;
 
-use std::{net::SocketAddr, sync::Arc};
+use std::sync::Arc;
 
 use axum::{
     Extension, Router,
@@ -30,6 +30,7 @@ use super::{
         ListQuery, PurgePage, PurgeRequest, RecordPage, ReleaseRequest, ResolveRequest, StateChange,
     },
     audit,
+    auth::Operator,
     error::ApiError,
     extract::{Json, RecordPath},
 };
@@ -66,9 +67,9 @@ async fn list(
 
 async fn reindex(
     State(admin): State<Arc<Admin>>,
-    Extension(peer): Extension<SocketAddr>,
+    Extension(operator): Extension<Operator>,
 ) -> Result<Json<serde_json::Value>, ApiError> {
-    audit::requested(peer, "reindex", "index rebuild requested");
+    audit::requested(operator, "reindex", "index rebuild requested");
 
     // The index lists the claimed and unknown records. `store::checks::unresolved` rebuilds it in
     // the background.
@@ -93,7 +94,7 @@ async fn show(
 
 async fn purge(
     State(admin): State<Arc<Admin>>,
-    Extension(peer): Extension<SocketAddr>,
+    Extension(operator): Extension<Operator>,
     RawQuery(query): RawQuery,
     Json(request): Json<PurgeRequest>,
 ) -> Result<Json<PurgePage>, ApiError> {
@@ -104,17 +105,21 @@ async fn purge(
         ));
     }
 
-    purge::page(&admin.store, peer, &request).await.map(Json)
+    purge::page(&admin.store, operator, &request)
+        .await
+        .map(Json)
 }
 
 async fn resolve_or_release<R: TryInto<Change, Error = String>>(
     State(admin): State<Arc<Admin>>,
-    Extension(peer): Extension<SocketAddr>,
+    Extension(operator): Extension<Operator>,
     RecordPath(id): RecordPath,
     Json(request): Json<R>,
 ) -> Result<Json<StateChange>, ApiError> {
     let change = request.try_into().map_err(ApiError::bad_request)?;
-    let state_change = change.apply(&admin.store, &admin.metrics, peer, id).await?;
+    let state_change = change
+        .apply(&admin.store, &admin.metrics, operator, id)
+        .await?;
     Ok(Json(state_change))
 }
 

@@ -189,7 +189,7 @@ impl Connection {
         // The router logs the client's address with rejected tokens and operators' changes.
         head.extensions.insert(self.peer);
 
-        let is_authorized = self.auth.check(&head.headers).is_ok();
+        let is_authorized = self.auth.check(&head.method, &head.headers).is_ok();
         let limit = if is_authorized {
             MAX_AUTHORIZED_BODY_BYTES
         } else {

@@ -1,6 +1,6 @@
 //! Tests of the admin API's routing, authentication, health checks and HTTP server.
 
-use std::time::Duration;
+use std::{net::SocketAddr, time::Duration};
 
 use axum::body::{Body, to_bytes};
 use http::{Method, Request};
@@ -106,6 +106,7 @@ fn settings_with_token(token: Option<&str>) -> Settings {
         listen: None,
         token: token.map(str::to_owned),
         token_file: None,
+        read_token: None,
         show_responses: false,
     }
 }

@@ -85,10 +85,15 @@ impl TokenFile {
         Ok(token.to_owned())
     }
 
+    /// Like [`Self::read`], but only for a regular file. A pipe can be read only once, and must
+    /// still have its token at startup.
+    pub(crate) fn peek(&self) -> Option<Result<String, TokenFileError>> {
+        self.path.is_file().then(|| self.read())
+    }
+
     /// Returns whether this is a trusted file with nothing but whitespace in it.
     pub(crate) fn is_blank(&self) -> bool {
-        // A pipe can be read only once, and must still have its token at startup.
-        self.path.is_file() && matches!(self.read(), Err(TokenFileError::Blank))
+        matches!(self.peek(), Some(Err(TokenFileError::Blank)))
     }
 
     /// Like [`Self::read`], but first creates a missing file, readable only by its owner.

@@ -301,7 +301,10 @@ pub(super) struct Admin {
     /// file](configuration.md#default-paths) depends on where the configuration is.
     #[schemars(extend("default" = "oncegate.token"))]
     pub(super) token_file: Located<Option<PathBuf>>,
-    /// Whether the admin token can read stored responses, including those that were stored while
+    /// Second bearer token, for support staff, that allows only GET requests. It must differ from
+    /// the admin token, and is never generated.
+    pub(super) read_token: Located<Option<AdminToken>>,
+    /// Whether both tokens can read stored responses, including those that were stored while
     /// this was off. Each read is in the audit log.
     #[schemars(extend("default" = false))]
     pub(super) show_responses: Located<bool>,

@@ -97,6 +97,7 @@ fn build_settings(
 
     let admin = admin_section::resolve(&file.admin, base_dir);
     admin_section::check_token_file(&file.admin, &admin, sink);
+    admin_section::check_read_token(&file.admin, &admin, sink);
 
     let mut all_routes = vec![&defaults];
     all_routes.extend(routes.iter().flatten());

@@ -2,12 +2,21 @@
 // requests with it.
 
 const TOKEN_KEY = "oncegate-admin-token";
+const ROLE_KEY = "oncegate-role";
 const TIMEOUT_MS = 15_000;
 const PAGE_SIZE = 500;
 
 export const storedToken = () => sessionStorage.getItem(TOKEN_KEY);
 export const storeToken = (token) => sessionStorage.setItem(TOKEN_KEY, token);
-export const forgetToken = () => sessionStorage.removeItem(TOKEN_KEY);
+export const storeRole = (role) => sessionStorage.setItem(ROLE_KEY, role);
+
+/** This only decides what the page offers. The server refuses the read token's changes. */
+export const isReadOnly = () => sessionStorage.getItem(ROLE_KEY) === "read";
+
+export function forgetToken() {
+  sessionStorage.removeItem(TOKEN_KEY);
+  sessionStorage.removeItem(ROLE_KEY);
+}
 
 /** A failed request. `status` is 0 if no response arrived. */
 class ApiError extends Error {

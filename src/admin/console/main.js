@@ -1,6 +1,6 @@
 // The console's entry point. It handles sign-in, navigation and polling.
 
-import { forgetToken, request, storeToken, storedToken } from "./api.js";
+import { forgetToken, isReadOnly, request, storeRole, storeToken, storedToken } from "./api.js";
 import { byId } from "./dom.js";
 import { POLL_SECONDS, refreshOverview } from "./overview.js";
 import { closeRecords, isRecordsPage, openRecords } from "./records.js";
@@ -20,6 +20,7 @@ function showPage() {
 
   byId("sign-in").hidden = Boolean(page);
   byId("nav").hidden = !page;
+  byId("read-only").hidden = !isReadOnly();
   byId("overview-page").hidden = page !== "overview";
   byId("records-page").hidden = page !== "records";
 
@@ -51,7 +52,8 @@ byId("sign-in").addEventListener("submit", async (event) => {
     if (!PRINTABLE_ASCII.test(token)) {
       throw new Error("An admin token consists of ASCII characters without spaces.");
     }
-    await request("overview", { token });
+    const { role } = await request("overview", { token });
+    storeRole(role);
     storeToken(token);
   } catch (error) {
     byId("sign-in-error").textContent = error.message;

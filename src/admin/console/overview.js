@@ -1,7 +1,7 @@
 // The overview page. The server keeps only totals, so the timelines are built from successive
 // polls.
 
-import { request } from "./api.js";
+import { request, storeRole } from "./api.js";
 import { byId, element, pluralize, relativeTime, routeLabel, svgElement } from "./dom.js";
 
 export const POLL_SECONDS = 5;
@@ -41,6 +41,8 @@ export async function refreshOverview() {
   let failure = "";
   try {
     const [overview, report] = await Promise.all([request("overview"), request("report")]);
+    // A reload of the configuration can give the token another role.
+    storeRole(overview.role);
     addSample(overview);
     showFindings(report, overview);
     showUnknownCount(report.unknown_records);

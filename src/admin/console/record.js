@@ -1,6 +1,6 @@
 // Describes one record, and shows the details dialog.
 
-import { findRecord, request } from "./api.js";
+import { findRecord, isReadOnly, request } from "./api.js";
 import { byId, element, routeLabel, untrusted, untrustedBlock } from "./dom.js";
 
 const UNKNOWN_CAUSES = {
@@ -40,8 +40,10 @@ const isStoredError = (record) => record.state === "completed" && record.upstrea
 
 export const isStoredRejection = (record) => isStoredError(record) && record.upstream_status < 500;
 
-/** Returns whether an operator can mark `record` as executed or as not executed. */
-export const isResolvable = (record) => record.state === "unknown" || isStoredError(record);
+/** Returns whether this operator can mark `record` as executed or as not executed. */
+export function isResolvable(record) {
+  return !isReadOnly() && (record.state === "unknown" || isStoredError(record));
+}
 
 /**
  * Returns `[source, value]` pairs in the order of the route's `reference`. The key comes last,

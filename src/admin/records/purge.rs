@@ -1,7 +1,7 @@
 //! `POST /records/purge`: deletes the completed records that match a filter, in one part of the
 //! store per request. A record is deleted only if it still has the token that was read.
 
-use std::{net::SocketAddr, time::Duration};
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use oncegate_core::idempotency::{
@@ -19,6 +19,7 @@ use crate::{
     admin::{
         api_types::{PurgePage, PurgeRequest, RecordInfo},
         audit,
+        auth::Operator,
         error::ApiError,
     },
     store::{Cursor, ListedRecord, LoadError, Store, StoreError, backend::Selection},
@@ -37,7 +38,7 @@ const ROUNDING_MILLIS: u64 = 5;
 /// fails.
 pub(super) async fn page(
     store: &Store,
-    peer: SocketAddr,
+    operator: Operator,
     request: &PurgeRequest,
 ) -> Result<PurgePage, ApiError> {
     let purge = Purge::new(request)?;
@@ -49,7 +50,7 @@ pub(super) async fn page(
     if !request.dry_run {
         let purged = progress.purged.values().sum();
         let error = result.as_ref().err().map(|error| error.detail.as_str());
-        audit::purge_ended(peer, request, purged, error);
+        audit::purge_ended(operator, request, purged, error);
     }
 
     let next = result?;

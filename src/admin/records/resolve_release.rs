@@ -8,7 +8,7 @@
 //!    and the newer record is preserved.
 //! 4. Log the change or the failure in the audit log.
 
-use std::{net::SocketAddr, time::Duration};
+use std::time::Duration;
 
 use http::StatusCode;
 use oncegate_core::idempotency::{
@@ -19,7 +19,7 @@ use oncegate_core::idempotency::{
 
 use super::change::Change;
 use crate::{
-    admin::{api_types::StateChange, audit::AuditEntry, error::ApiError},
+    admin::{api_types::StateChange, audit::AuditEntry, auth::Operator, error::ApiError},
     store::{
         Store, StoreError,
         retry::{RetriedSwap, swap_with_retry},
@@ -71,10 +71,10 @@ impl Change {
         &self,
         store: &Store,
         metrics: &Metrics,
-        peer: SocketAddr,
+        operator: Operator,
         record_id: RecordId,
     ) -> Result<StateChange, ApiError> {
-        let mut audit = self.audit_entry(peer, record_id);
+        let mut audit = self.audit_entry(operator, record_id);
 
         let read = store.read(&record_id).await;
         let current = match read {
@@ -118,14 +118,14 @@ impl Change {
         })
     }
 
-    fn audit_entry(&self, peer: SocketAddr, record_id: RecordId) -> AuditEntry<'_> {
+    fn audit_entry(&self, operator: Operator, record_id: RecordId) -> AuditEntry<'_> {
         let (action, force) = match self.action {
             OperatorAction::Resolve(..) => ("resolve", false),
             OperatorAction::Release { force } => ("release", force),
         };
 
         AuditEntry {
-            peer,
+            operator,
             action,
             record_id,
             route: None,

@@ -1,9 +1,6 @@
 //! `GET /records/{id}/response`: the only endpoint that shows a stored body.
 
-use std::{
-    net::SocketAddr,
-    sync::{Arc, atomic::Ordering::Relaxed},
-};
+use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use axum::{Extension, extract::State};
 use base64::{Engine, prelude::BASE64_STANDARD};
@@ -18,6 +15,7 @@ use crate::{
         Admin,
         api_types::{ShownBody, ShownResponse},
         audit,
+        auth::Operator,
         error::ApiError,
         extract::{Json, RecordPath},
     },
@@ -34,7 +32,7 @@ const MAX_BODY_BYTES: usize = 1 << 20;
 
 pub(super) async fn show(
     State(admin): State<Arc<Admin>>,
-    Extension(peer): Extension<SocketAddr>,
+    Extension(operator): Extension<Operator>,
     RecordPath(id): RecordPath,
 ) -> Result<Json<ShownResponse>, ApiError> {
     let (route, result) = match read_record(&admin, &id).await {
@@ -44,7 +42,7 @@ pub(super) async fn show(
 
     let route = route.as_ref().map(|route| &*route.0);
     let error = result.as_ref().err().map(|error| error.detail.as_str());
-    audit::response_read(peer, id, route, error);
+    audit::response_read(operator, id, route, error);
 
     result.map(Json)
 }

@@ -21,6 +21,7 @@ pub(in crate::config) fn resolve(section: &file::Admin, base_dir: &Path) -> admi
         listen: section.listen.value.0.clone(),
         token: section.token.value.clone().map(|token| token.0),
         token_file,
+        read_token: section.read_token.value.clone().map(|token| token.0),
         show_responses: section.show_responses.value,
     }
 }
@@ -34,6 +35,23 @@ pub(super) fn check_token_file(section: &file::Admin, settings: &admin::Settings
         let span = section.token_file.span.clone();
         let message = format!("the token file {} is empty or blank", file.path.display());
         let hint = "write a token to it, or delete it to get a new token";
+        sink.error(span, message).hint(hint);
+    }
+}
+
+pub(super) fn check_read_token(section: &file::Admin, settings: &admin::Settings, sink: &mut Sink) {
+    let Some(read_token) = &settings.read_token else {
+        return;
+    };
+
+    let admin_token = match settings.needed_token_file() {
+        Some(file) => file.peek().and_then(Result::ok),
+        None => settings.token.clone(),
+    };
+    if admin_token.as_ref() == Some(read_token) {
+        let span = section.read_token.span.clone();
+        let message = "`admin.read_token` must differ from the admin token";
+        let hint = "use another value, such as the output of `openssl rand -hex 32`";
         sink.error(span, message).hint(hint);
     }
 }

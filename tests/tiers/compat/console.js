@@ -174,6 +174,29 @@ const scenarios = {
     assert.deepEqual(await listedReferences(page), []);
   },
 
+  async readToken(browser) {
+    const page = await open(browser);
+    await signIn(page, argument);
+    await waitForText(page, "Read-only");
+    await page.reload();
+
+    for (const [view, count] of [["Unknown", 1], ["Server errors", 1], ["All", 3]]) {
+      await listView(page, view, count);
+      await expectNoAction(page);
+      await page.getByTitle("Show details").first().click();
+      await button(page, "Show the response").click();
+      await waitForText(page, "Stored response: 50");
+      await expectNoAction(page);
+      await button(page, "Close").click();
+    }
+    await screenshot(page, "read-only");
+
+    await button(page, "Sign out").click();
+    await signIn(page);
+    await listView(page, "All", 3);
+    await waitForText(page, "0 of 2 records");
+  },
+
   async bulk(browser) {
     const page = await openQueue(browser, 50, CLIPBOARD);
     const orders = Array.from({ length: 50 }, (_, index) => `order-${index + 1}`);

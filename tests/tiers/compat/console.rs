@@ -150,6 +150,31 @@ fn verdict_reaches_only_the_pasted_references_in_every_view() {
     }
 }
 
+/// Starts a proxy on which `order-1` is unknown, `order-2` is a server error and `order-3` is paid.
+fn proxy_with_three_states(upstream: &Upstream, redis: &RedisServer) -> Proxy {
+    let proxy = builder(upstream, redis)
+        .set("admin", "read_token = 'for-support'")
+        .set("admin", "show_responses = true")
+        .start();
+
+    for (order, status) in [("order-1", 502), ("order-2", 500), ("order-3", 201)] {
+        upstream.set_script(Script::on_request(move |exchange| {
+            exchange.execute();
+            exchange.respond(status, &[], b"");
+        }));
+        assert_eq!(proxy.send(&payment(order, order)).status, status);
+    }
+    proxy
+}
+
+#[test]
+fn read_token_is_offered_no_action() {
+    let (upstream, redis) = (Upstream::payments(), RedisServer::start());
+    let proxy = proxy_with_three_states(&upstream, &redis);
+
+    browse("readToken", &proxy, "for-support");
+}
+
 #[test]
 fn sign_in_and_the_empty_loading_and_error_states() {
     let (upstream, redis) = (Upstream::payments(), RedisServer::start());

@@ -4,6 +4,7 @@ mod authentication;
 mod console;
 mod metrics;
 mod openapi;
+mod read_token;
 mod records;
 mod responses;
 mod token_file;
