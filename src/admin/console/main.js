@@ -30,8 +30,8 @@ function showPage() {
   for (const dialog of document.querySelectorAll("dialog")) dialog.close();
 
   if (!page) byId("token").focus();
-  closeRecords();
   if (page === "records") openRecords(location.hash);
+  else closeRecords();
 }
 
 async function poll() {

@@ -64,12 +64,9 @@ export const displayName = (record) => referenceValues(record).join(" ") || shor
 export const RECORD_PREFIX = "#record/";
 
 /** Returns the URL that opens `record` in the console. */
-export const recordUrl = (record) => new URL(`./${RECORD_PREFIX}${record.id}`, location).href;
+export const recordUrl = (record) => new URL(`${RECORD_PREFIX}${record.id}`, location).href;
 
-/**
- * Resolves to the operator's choice: "executed", "not-executed", or "" if the dialog was only
- * closed.
- */
+/** Opens the dialog. Its buttons have the values "executed", "not-executed" and, to close, "". */
 export function showDetails(record) {
   const fields = [
     ...references(record),
@@ -85,7 +82,6 @@ export function showDetails(record) {
     ["Request ID", record.request_id],
     ["Trace ID", record.trace_id],
     ["Record ID", record.id],
-    ["Link", recordUrl(record)],
   ];
 
   const nodes = [];
@@ -101,11 +97,7 @@ export function showDetails(record) {
 
   const dialog = byId("details");
   for (const button of dialog.querySelectorAll(".verdict")) button.hidden = !isResolvable(record);
-  dialog.returnValue = "";
   dialog.showModal();
-  return new Promise((resolve) => {
-    dialog.addEventListener("close", () => resolve(dialog.returnValue), { once: true });
-  });
 }
 
 /**

@@ -6,15 +6,17 @@
 
 import { findRecord } from "./api.js";
 import { byId, countRecords } from "./dom.js";
-import { RECORD_PREFIX, isResolvable } from "./record.js";
+import { RECORD_PREFIX, isResolvable, showDetails } from "./record.js";
+import { confirmResolution } from "./resolve.js";
 import { isRecordId, listWarning, matchingPages, parseList, quote } from "./search.js";
-import { addRows, listedRecords, openRecord, removeRows } from "./table.js";
+import { addRows, listedRecords, removeRows } from "./table.js";
 
 /** No further page is loaded once this many records match. */
 const ROW_LIMIT = 1000;
 const SEARCH_DELAY_MS = 200;
 
-const NO_RECORD = "A refused request leaves no record, and records expire.";
+const NO_RECORD =
+  "A refused request leaves no record, and a record may have been released or have expired.";
 const LOOK_UNDER_ALL = "Other records are under All.";
 
 /** The views, by URL fragment. A scan reads the whole store, so it starts only when asked. */
@@ -51,8 +53,13 @@ const VIEWS = {
 
 const search = byId("search");
 
-let view = VIEWS["#unknown"];
+/** The key in `VIEWS` of the view that is shown, or null on another page. */
+let viewHash = null;
+/** The record that the details dialog was last opened for. */
+let openedRecord;
 let loading = new AbortController();
+
+const view = () => VIEWS[viewHash];
 
 /** Aborts the loads that are running, so that they cannot change the page any more. */
 function stopLoading() {
@@ -62,33 +69,59 @@ function stopLoading() {
 
 export const isRecordsPage = (hash) => hash in VIEWS || hash.startsWith(RECORD_PREFIX);
 
-/** Shows the view or the record that the URL fragment `hash` names. */
-export async function openRecords(hash) {
-  const viewHash = hash in VIEWS ? hash : "#all";
-  view = VIEWS[viewHash];
+/**
+ * Shows the view or the record that the URL fragment `hash` names. A record opens above the current
+ * view, which keeps its rows, so Back needs no other scan.
+ */
+export function openRecords(hash) {
+  const isView = hash in VIEWS;
+  const nextView = isView ? hash : (viewHash ?? "#all");
+  if (nextView !== viewHash) openView(nextView);
 
-  for (const link of byId("views").children) link.ariaCurrent = link.hash === viewHash;
-  byId("view-description").textContent = view.description;
-  byId("start").textContent = view.isScan ? "Search" : "Refresh";
+  byId("record-error").textContent = "";
+  if (!isView) openRecord(hash);
+}
 
-  if (hash !== viewHash) {
-    search.value = hash.slice(RECORD_PREFIX.length);
-  } else if (isRecordId(search.value.trim())) {
-    search.value = "";
+function openView(hash) {
+  viewHash = hash;
+  for (const link of byId("views").children) link.ariaCurrent = link.hash === hash;
+  byId("view-description").textContent = view().description;
+  byId("start").textContent = view().isScan ? "Search" : "Refresh";
+
+  if (isRecordId(search.value.trim())) search.value = "";
+  clearVerdictResults();
+  resetSearch();
+}
+
+async function openRecord(hash) {
+  const id = hash.slice(RECORD_PREFIX.length).toLowerCase();
+  let record = listedRecords().find((listed) => listed.id === id);
+  let failure = `No record has this ID. ${NO_RECORD}`;
+
+  try {
+    if (!record && isRecordId(id)) record = await findRecord(id);
+  } catch (error) {
+    failure = `Cannot read the record: ${error.message}`;
   }
+  if (location.hash !== hash) return;
 
-  if (isRecordId(search.value)) {
-    const signal = await load();
-    const [record] = listedRecords();
-    if (record && !signal.aborted) openRecord(record);
+  if (record) {
+    openedRecord = record;
+    showDetails(record);
   } else {
-    resetSearch();
+    byId("record-error").textContent = failure;
   }
 }
 
-/** Discards the rows and any running load. A view that needs no scan loads again after `delayMs`. */
+/** Replaces a record in the address bar with the view. This fires no `hashchange`. */
+function leaveRecord() {
+  if (location.hash !== viewHash) history.pushState(null, "", viewHash);
+  byId("record-error").textContent = "";
+}
+
+/** Discards the rows and any running load. A view that needs no scan reloads after `delayMs`. */
 function resetSearch(delayMs = 0) {
-  if (!view.isScan) {
+  if (!view().isScan) {
     load(delayMs);
     return;
   }
@@ -100,6 +133,7 @@ function resetSearch(delayMs = 0) {
 
 /** Stops any load, and empties the page. */
 export function closeRecords() {
+  viewHash = null;
   stopLoading();
   removeRows();
   clearVerdictResults();
@@ -110,10 +144,7 @@ function clearVerdictResults() {
   byId("failures").replaceChildren();
 }
 
-/**
- * Lists the records that match the search, after `delayMs` without another call. Returns the signal
- * that tells whether this load was aborted.
- */
+/** Lists the records that match the search, after `delayMs` without another call. */
 async function load(delayMs = 0) {
   stopLoading();
   const { signal } = loading;
@@ -129,7 +160,6 @@ async function load(delayMs = 0) {
   } catch (error) {
     if (!signal.aborted) showStatus({ error: listError(error) });
   }
-  return signal;
 }
 
 async function loadById(id, signal) {
@@ -143,14 +173,14 @@ async function loadById(id, signal) {
 
 async function loadMatches(query, signal) {
   let scanned = 0;
-  const progress = () => (view.isScan ? `Read ${countRecords(scanned)}` : "");
+  const progress = () => (view().isScan ? `Read ${countRecords(scanned)}` : "");
   const showProgress = () => {
-    if (!view.isScan) return;
+    if (!view().isScan) return;
     showStatus({ progress: progress(), placeholder: "Searching…", canStop: true });
   };
 
   showProgress();
-  for await (const page of matchingPages(view.filter, query, signal)) {
+  for await (const page of matchingPages(view().filter, query, signal)) {
     signal.throwIfAborted();
     addRows(page.records);
     scanned += page.scanned;
@@ -173,9 +203,10 @@ async function loadMatches(query, signal) {
 }
 
 function noMatchText(query, list) {
-  if (!query) return view.empty;
+  if (!query) return view().empty;
 
-  const sentences = [`${view.noMatch} ${list ? "this list" : `“${query}”`}.`, view.noMatchHint];
+  const { noMatch, noMatchHint } = view();
+  const sentences = [`${noMatch} ${list ? "this list" : `“${query}”`}.`, noMatchHint];
   if (list) sentences.push("Put double quotes around a reference that contains a comma.");
   return sentences.join(" ");
 }
@@ -215,8 +246,20 @@ const listError = (error) => `Cannot list the records: ${error.message}`;
 
 byId("search-form").addEventListener("submit", (event) => {
   event.preventDefault();
+  leaveRecord();
   clearVerdictResults();
   load();
+});
+
+byId("details").addEventListener("cancel", leaveRecord);
+byId("details").addEventListener("submit", (event) => {
+  // The dialog is closed first, so that it cannot take the focus from the next one.
+  event.preventDefault();
+  byId("details").close();
+  leaveRecord();
+
+  const verdict = event.submitter.value;
+  if (verdict) confirmResolution([openedRecord], verdict === "executed");
 });
 
 byId("stop").addEventListener("click", () => {
@@ -252,7 +295,9 @@ addEventListener("keydown", (event) => {
 });
 
 addEventListener("resolved", ({ detail: records }) => {
+  if (!viewHash) return;
+
   search.focus();
-  if (view.isScan) reread(records);
+  if (view().isScan) reread(records);
   else load();
 });

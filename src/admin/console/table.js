@@ -15,7 +15,6 @@ import {
   recordUrl,
   references,
   shortId,
-  showDetails,
   stateText,
 } from "./record.js";
 import { confirmResolution } from "./resolve.js";
@@ -49,12 +48,6 @@ export function removeRows(records = listedRecords()) {
 
   rows = rows.filter((row) => !ids.has(row.record.id));
   updateSelection();
-}
-
-/** Shows the details of `record`, and then the confirmation if the operator chooses a verdict. */
-export async function openRecord(record) {
-  const choice = await showDetails(record);
-  if (choice) confirmResolution([record], choice === "executed");
 }
 
 function newRow(record) {
@@ -100,15 +93,7 @@ function referenceLines(record) {
 
 function detailsLink(record) {
   const attributes = { class: "link", title: "Show details", href: recordUrl(record) };
-  const link = element("a", attributes, shortId(record));
-
-  // Following the link in this tab would discard the results of a scan.
-  link.addEventListener("click", (event) => {
-    if (event.ctrlKey || event.metaKey || event.shiftKey) return;
-    event.preventDefault();
-    openRecord(record);
-  });
-  return link;
+  return element("a", attributes, shortId(record));
 }
 
 const selectableRows = () => rows.filter((row) => row.checkbox);

@@ -197,6 +197,42 @@ const scenarios = {
     await waitForText(page, "0 of 2 records");
   },
 
+  async back(browser) {
+    const page = await open(browser, { timezoneId: "Asia/Tokyo" });
+    const details = page.locator("#details");
+    await signIn(page);
+    await listView(page, "Server errors", 1);
+    await scanFor(page, "order");
+    await page.getByLabel("Select all").check();
+    const listings = recordListings(page);
+    const expectSearch = async () => {
+      await details.waitFor({ state: "hidden" });
+      await page.waitForURL(/#errors$/);
+      await waitForText(page, "1 of 1 record selected");
+      assert.equal(await page.getByLabel("Search").inputValue(), "order");
+      assert.deepEqual(listings, []);
+    };
+
+    for (const leave of [() => page.goBack(), () => press(page, "Escape"), () => button(page, "Close").click()]) {
+      await page.getByTitle("Show details").click();
+      await details.waitFor();
+      assert.match(page.url(), /#record\/[0-9a-f]{64}$/);
+      await leave();
+      await expectSearch();
+    }
+
+    await page.goto(`${url}/#record/${"0".repeat(64)}`);
+    await waitForText(page, /No record has this ID.*released/);
+    await page.goBack();
+    await expectSearch();
+
+    await page.getByTitle("Show details").click();
+    await page.reload();
+    await details.getByText("order-2").waitFor();
+    await press(page, "Escape");
+    await page.waitForURL(/#all$/);
+  },
+
   async bulk(browser) {
     const page = await openQueue(browser, 50, CLIPBOARD);
     const orders = Array.from({ length: 50 }, (_, index) => `order-${index + 1}`);

@@ -176,6 +176,12 @@ fn read_token_is_offered_no_action() {
 }
 
 #[test]
+fn back_returns_from_a_record_to_the_search_with_its_rows() {
+    let (upstream, redis) = (Upstream::payments(), RedisServer::start());
+    browse("back", &proxy_with_three_states(&upstream, &redis), "");
+}
+
+#[test]
 fn sign_in_and_the_empty_loading_and_error_states() {
     let (upstream, redis) = (Upstream::payments(), RedisServer::start());
     browse(
