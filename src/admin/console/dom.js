@@ -61,10 +61,8 @@ export function relativeTime(timestamp) {
   return element("time", { datetime: timestamp, title: timestamp }, text);
 }
 
-const LOCAL_TIME = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "medium" });
-
-/** Shows an RFC 3339 timestamp in the browser's time zone. */
-export function localTime(timestamp) {
-  const text = LOCAL_TIME.format(Date.parse(timestamp));
+/** Shows an RFC 3339 timestamp in UTC, as the report, the log and `oncegate keys` do. */
+export function absoluteTime(timestamp) {
+  const text = new Date(timestamp).toISOString().replace(/T(.{8}).*/, " $1 UTC");
   return element("time", { datetime: timestamp, title: timestamp }, text);
 }

@@ -1,7 +1,7 @@
 // Describes one record, and shows the details dialog.
 
 import { findRecord, isReadOnly, request } from "./api.js";
-import { byId, element, routeLabel, untrusted, untrustedBlock } from "./dom.js";
+import { absoluteTime, byId, element, routeLabel, untrusted, untrustedBlock } from "./dom.js";
 
 const UNKNOWN_CAUSES = {
   response_lost: "no answer",
@@ -12,28 +12,32 @@ const UNKNOWN_CAUSES = {
   internal_error: "error in oncegate",
 };
 
-/** Says in plain words what has happened to a record's request. */
-export function stateText(record) {
+const badge = (tone, text) => element("span", { class: `badge ${tone}` }, text);
+
+/** Says in plain words, and with a color, what has happened to a record's request. */
+export function stateBadge(record) {
   switch (record.state) {
     case "claimed":
-      return "In progress";
-    case "unknown":
-      return `Unknown: ${UNKNOWN_CAUSES[record.unknown_reason] ?? record.unknown_reason}`;
+      return badge("primary", "In progress");
+    case "unknown": {
+      const cause = UNKNOWN_CAUSES[record.unknown_reason] ?? record.unknown_reason;
+      return badge("warning", `Unknown: ${cause}`);
+    }
     case "completed":
-      return completedText(record);
+      return completedBadge(record);
     default:
-      return "Cannot be read";
+      return badge("error", "Cannot be read");
   }
 }
 
-function completedText({ cancelled, resolved_by_operator, resolved_by_probe, upstream_status }) {
-  if (cancelled) return "Cancelled, and never ran";
-  if (resolved_by_operator) return "Marked as executed by an operator";
-  if (resolved_by_probe) return "Executed, as the API confirmed later";
-  if (upstream_status >= 500) return "Server error";
-  if (upstream_status >= 400) return "Rejected by the API";
+function completedBadge({ cancelled, resolved_by_operator, resolved_by_probe, upstream_status }) {
+  if (cancelled) return badge("neutral", "Cancelled, and never ran");
+  if (resolved_by_operator) return badge("success", "Marked as executed by an operator");
+  if (resolved_by_probe) return badge("success", "Executed, as the API confirmed later");
+  if (upstream_status >= 500) return badge("error", "Server error");
+  if (upstream_status >= 400) return badge("neutral", "Rejected by the API");
   // This does not say "succeeded", because an API can report a failure inside a 200.
-  return "Completed";
+  return badge("success", "Completed");
 }
 
 const isStoredError = (record) => record.state === "completed" && record.upstream_status >= 400;
@@ -68,17 +72,18 @@ export const recordUrl = (record) => new URL(`${RECORD_PREFIX}${record.id}`, loc
 
 /** Opens the dialog. Its buttons have the values "executed", "not-executed" and, to close, "". */
 export function showDetails(record) {
+  const expiry = record.expires_at && absoluteTime(record.expires_at);
   const fields = [
     ...references(record),
     ["Stamp", record.stamp],
-    ["State", stateText(record)],
+    ["State", stateBadge(record)],
     ["API status", record.upstream_status?.toString()],
     ["Problem", record.problem],
     ["Route", routeLabel(record.route)],
     ["Method", record.method],
     ["Path", record.path],
-    ["Received", record.since],
-    ["Expires", record.expires_at && `${record.expires_at}; a later retry executes`],
+    ["Received", record.since && absoluteTime(record.since)],
+    ["Expires", expiry && element("span", {}, expiry, "; a later retry executes")],
     ["Request ID", record.request_id],
     ["Trace ID", record.trace_id],
     ["Record ID", record.id],
@@ -87,8 +92,8 @@ export function showDetails(record) {
   const nodes = [];
   for (const [name, value] of fields) {
     if (!value) continue;
-    const code = element("code", {}, untrusted(value));
-    nodes.push(element("dt", {}, name), element("dd", {}, code));
+    const content = value instanceof Node ? value : element("code", {}, untrusted(value));
+    nodes.push(element("dt", {}, name), element("dd", {}, content));
   }
   byId("details-fields").replaceChildren(...nodes);
 

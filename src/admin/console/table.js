@@ -1,22 +1,15 @@
 // The table of records, and the selection of its rows.
 
 import {
+  absoluteTime,
   byId,
   countRecords,
   element,
-  localTime,
   relativeTime,
   routeLabel,
   untrusted,
 } from "./dom.js";
-import {
-  displayName,
-  isResolvable,
-  recordUrl,
-  references,
-  shortId,
-  stateText,
-} from "./record.js";
+import { displayName, isResolvable, recordUrl, references, shortId, stateBadge } from "./record.js";
 import { confirmResolution } from "./resolve.js";
 
 const EXPIRY_WARNING_MS = 3_600_000;
@@ -65,9 +58,9 @@ function newRow(record) {
     element("td", {}, checkbox ?? ""),
     element("td", {}, ...referenceLines(record)),
     element("td", {}, routeLabel(record.route ?? "")),
-    element("td", {}, stateText(record)),
+    element("td", {}, stateBadge(record)),
     element("td", {}, record.upstream_status ?? element("span", { class: "muted" }, "None")),
-    element("td", {}, record.since ? localTime(record.since) : ""),
+    element("td", {}, record.since ? absoluteTime(record.since) : ""),
     element("td", { class: isUrgent ? "error" : "" }, expiry),
     element("td", {}, detailsLink(record)),
   );

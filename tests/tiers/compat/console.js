@@ -231,6 +231,16 @@ const scenarios = {
     await details.getByText("order-2").waitFor();
     await press(page, "Escape");
     await page.waitForURL(/#all$/);
+
+    // Each state has its own color, and the table and the details show the same time.
+    await scanFor(page, "");
+    const colors = await page.locator("#rows .badge").evaluateAll((nodes) => nodes.map((node) => getComputedStyle(node).color));
+    assert.equal(new Set(colors).size, 3);
+    const received = page.locator("#rows time").first();
+    const text = await received.textContent();
+    assert.ok(text.endsWith(`${(await received.getAttribute("datetime")).slice(11, 19)} UTC`), text);
+    await page.getByTitle("Show details").first().click();
+    await details.getByText(text).waitFor();
   },
 
   async bulk(browser) {
