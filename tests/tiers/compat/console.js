@@ -466,7 +466,7 @@ const scenarios = {
 
     // `lost` was first used with another body.
     for (const key of [..."abcdefgh", ..."abc", "lost", "lost"]) await send("/pay", "a", key);
-    await waitForText(page, "Executed8Replayed3Unknown1Rejected: key-reused2Rejected: outcome-unknown1");
+    await waitForText(page, "Executed8Server errors1Replayed3Unknown1Rejected: key-reused2Rejected: outcome-unknown1");
     await waitForFigure(page, "replayed", "3");
     await page.locator(".timeline rect.replayed").first().waitFor();
     const afterNoAnswer = page.locator("#routes article", { hasText: "If the API does not answer" }).locator("h3");
@@ -506,7 +506,7 @@ const scenarios = {
   },
 
   async demo(browser) {
-    const page = await openQueue(browser, 6, { viewport: { width: 1240, height: 640 } });
+    const page = await openQueue(browser, 6, { viewport: { width: 1240, height: 664 } });
     await screenshot(page, "unknown");
 
     await chooseView(page, "All");

@@ -308,6 +308,12 @@ fn overview_shows_traffic_and_shadow_findings() {
     let proxy = builder(&upstream, &redis)
         .route("name = \"create-refund\"\npath = \"/refund\"\nmode = \"shadow\"")
         .start();
+    upstream.set_script(Script::on_request(|exchange| {
+        exchange.respond(500, &[], b"")
+    }));
+    proxy
+        .send(&payment("failed", "order-2"))
+        .expect(500, "", "executed");
     let lost = payment("lost", "order-1");
     make_unknown(&proxy, &upstream, &lost);
     proxy.send(&lost).expect(409, "outcome-unknown", "unknown");
