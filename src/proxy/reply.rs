@@ -11,7 +11,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, header, respons
 use hyper::ext::ReasonPhrase;
 use oncegate_core::idempotency::{
     HeaderList, StoredBody, StoredResponse,
-    message::request::remove_headers,
+    message::request::{remove_headers, without_parameters},
     policy::ReplayRules,
     policy::STATUS_HEADER,
     record::response::{REASON_HEADER, REPLAYED_HEADER, is_replayable, trace_link},
@@ -199,12 +199,8 @@ fn assemble(mut parts: response::Parts, bytes: Bytes, trailers: &HeaderList) -> 
 
 /// Returns whether the client sent `TE: trailers` (RFC 9110 §10.1.4).
 pub(crate) fn wants_trailers(headers: &HeaderMap) -> bool {
-    headers::list(headers, header::TE).any(|member| {
-        // Parameters such as `;q=1` may follow the name.
-        let mut parts = member.split(|&byte| byte == b';');
-        let name = parts.next().unwrap_or_default();
-        name.trim_ascii().eq_ignore_ascii_case(b"trailers")
-    })
+    headers::list(headers, header::TE)
+        .any(|member| without_parameters(member).eq_ignore_ascii_case(b"trailers"))
 }
 
 #[cfg(test)]

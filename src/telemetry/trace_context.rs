@@ -1,6 +1,7 @@
 //! Parses and formats the `traceparent` header (W3C Trace Context, Level 1).
 
 use http::{HeaderMap, HeaderName};
+use oncegate_core::idempotency::message::request::single_header;
 
 pub(super) const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 
@@ -27,12 +28,7 @@ pub struct TraceId(pub [u8; 16]);
 impl TraceContext {
     /// Parses the `traceparent` header. Returns `None` if it is missing, repeated or invalid.
     pub fn from_headers(headers: &HeaderMap) -> Option<Self> {
-        let mut values = headers.get_all(TRACEPARENT).iter();
-        let value = values.next()?;
-        if values.next().is_some() {
-            return None;
-        }
-
+        let value = single_header(headers, TRACEPARENT).ok().flatten()?;
         Self::parse(value.as_bytes().trim_ascii())
     }
 

@@ -23,7 +23,7 @@ use http::{
 };
 use oncegate_core::idempotency::{
     RecordId,
-    message::request::{is_same_name, remove_headers, trim_ows},
+    message::request::{is_same_name, remove_headers, single_header, trim_ows},
 };
 
 use self::trailers::TrailerFilter;
@@ -319,7 +319,9 @@ fn host_for_upstream<'a>(hop: &ClientHop<'a>, settings: &Settings) -> Cow<'a, st
 
 /// Replaces `Host`, or adds it as the first header (RFC 9110 §7.2).
 fn set_host(headers: &mut HeaderMap, authority: &str) -> Result<(), RewriteError> {
-    if only_line(headers, header::HOST) == Some(authority.as_bytes()) {
+    if let Ok(Some(host)) = single_header(headers, header::HOST)
+        && host == authority
+    {
         return Ok(());
     }
 
@@ -431,7 +433,9 @@ pub(super) fn rewrite_response(head: &mut response::Parts) -> TrailerFilter {
 fn keep_first_content_length(headers: &mut HeaderMap) {
     // The usual case, a single number, needs no change.
     let is_number = |line: &[u8]| !line.is_empty() && line.iter().all(u8::is_ascii_digit);
-    if only_line(headers, header::CONTENT_LENGTH).is_some_and(is_number) {
+    if let Ok(Some(line)) = single_header(headers, header::CONTENT_LENGTH)
+        && is_number(line.as_bytes())
+    {
         return;
     }
 
@@ -468,15 +472,6 @@ pub(crate) fn stored_list(
         .iter()
         .filter(move |(name, _)| *name == wanted)
         .flat_map(|(_, value)| list_members(value))
-}
-
-fn only_line(headers: &HeaderMap, name: HeaderName) -> Option<&[u8]> {
-    let mut lines = headers.get_all(name).into_iter();
-    let first = lines.next()?;
-    match lines.next() {
-        None => Some(first.as_bytes()),
-        Some(_) => None,
-    }
 }
 
 /// Returns the entry of the header `name`, to read and change it with one lookup.

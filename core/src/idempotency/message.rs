@@ -24,7 +24,9 @@ use http::{HeaderMap, HeaderName, header};
 
 pub use self::{body::Body, fields::Fields, pointer::JsonPointer};
 use self::{
-    request::{RequestHead, has_content_encoding, split_unquoted, trim_ows},
+    request::{
+        Repeated, RequestHead, has_content_encoding, single_header, split_unquoted, trim_ows,
+    },
     xml::XmlPath,
 };
 
@@ -74,18 +76,6 @@ pub enum ExtractError {
     /// The value is too long, or the body cannot be searched in bounded memory.
     #[error("it is too long, or the body is too large or too deeply nested")]
     TooLarge,
-}
-
-/// Returns the only item. Several items are ambiguous, because applications may use the first, the
-/// last or all of them.
-fn at_most_one<T>(mut items: impl Iterator<Item = T>) -> Result<Option<T>, ExtractError> {
-    let Some(first) = items.next() else {
-        return Ok(None);
-    };
-    match items.next() {
-        Some(_) => Err(ExtractError::Ambiguous),
-        None => Ok(Some(first)),
-    }
 }
 
 fn check_length(value: &[u8]) -> Result<(), ExtractError> {
@@ -143,13 +133,11 @@ impl<'a> Message<'a> {
     }
 
     fn content_type(&self) -> Result<&'a [u8], ExtractError> {
-        let values = self.headers.get_all(header::CONTENT_TYPE);
-        match at_most_one(values.iter()) {
+        match single_header(self.headers, header::CONTENT_TYPE) {
             Ok(Some(value)) => Ok(value.as_bytes()),
             Ok(None) => Ok(b""),
-            // `Content-Type` is repeated. The error `Ambiguous` is reserved for a repetition of the
-            // wanted value.
-            Err(_) => Err(ExtractError::Malformed),
+            // The error `Ambiguous` is reserved for a repetition of the wanted value.
+            Err(Repeated) => Err(ExtractError::Malformed),
         }
     }
 
@@ -211,7 +199,8 @@ impl FieldSource {
     pub fn extract(&self, message: &Message<'_>) -> Result<Option<String>, ExtractError> {
         match self {
             Self::Header(name) => {
-                let value = at_most_one(message.headers.get_all(name).iter())?;
+                let value = single_header(message.headers, name)
+                    .map_err(|Repeated| ExtractError::Ambiguous)?;
                 let trimmed = value.map(|value| trim_ows(value.as_bytes()));
                 trimmed.map(to_text).transpose()
             }

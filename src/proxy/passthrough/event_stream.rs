@@ -5,6 +5,7 @@
 
 use http::{Response, header};
 use http_body_util::BodyExt;
+use oncegate_core::idempotency::message::request::without_parameters;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
@@ -37,6 +38,6 @@ pub(super) fn abort_on_drain(response: &mut Response<Body>, context: &RequestCon
 fn is_event_stream(response: &Response<Body>) -> bool {
     let content_type = response.headers().get(header::CONTENT_TYPE);
     content_type
-        .and_then(|value| value.as_bytes().split(|&byte| byte == b';').next())
-        .is_some_and(|name| name.trim_ascii().eq_ignore_ascii_case(b"text/event-stream"))
+        .map(|value| without_parameters(value.as_bytes()))
+        .is_some_and(|name| name.eq_ignore_ascii_case(b"text/event-stream"))
 }

@@ -23,7 +23,10 @@ use http::{
         ORIGIN, VARY,
     },
 };
-use oncegate_core::idempotency::{message::request::is_preflight, policy::STATUS_HEADER};
+use oncegate_core::idempotency::{
+    message::request::{is_preflight, single_header},
+    policy::STATUS_HEADER,
+};
 
 use super::{IdempotencyStatus, problem::IsProblem};
 use crate::{
@@ -51,12 +54,7 @@ impl Settings {
     }
 
     fn allowed_origin<'a>(&self, headers: &'a HeaderMap) -> Option<&'a HeaderValue> {
-        let mut origins = headers.get_all(ORIGIN).iter();
-        let origin = origins.next()?;
-        let is_repeated = origins.next().is_some();
-        if is_repeated {
-            return None;
-        }
+        let origin = single_header(headers, ORIGIN).ok().flatten()?;
 
         let mut allowed_origins = self.allow_origins.iter();
         let is_allowed = allowed_origins.any(|allowed| origin == allowed);

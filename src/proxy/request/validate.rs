@@ -2,9 +2,8 @@
 
 use std::net::Ipv6Addr;
 
-use http::{
-    HeaderMap, HeaderName, HeaderValue, Method, Version, header, request::Parts, uri::Authority,
-};
+use http::{HeaderMap, HeaderName, Method, Version, header, request::Parts, uri::Authority};
+use oncegate_core::idempotency::message::request::{Repeated, single_header, without_parameters};
 
 use crate::upstream::headers::{CDN_LOOP, list};
 
@@ -91,29 +90,15 @@ impl RareHeaders {
     }
 }
 
-struct RepeatedHeader;
-
-fn single_line(
-    headers: &HeaderMap,
-    name: HeaderName,
-) -> Result<Option<&HeaderValue>, RepeatedHeader> {
-    let mut lines = headers.get_all(name).into_iter();
-    let first = lines.next();
-    match lines.next() {
-        None => Ok(first),
-        Some(_) => Err(RepeatedHeader),
-    }
-}
-
 /// Accepts only a single `chunked` coding. hyper decodes only the last coding and the proxy removes
 /// the header, so any other value would reach the upstream partly decoded.
 fn check_transfer_encoding(headers: &HeaderMap) -> Result<(), ProtocolError> {
     let is_chunked = |line: &[u8]| line.trim_ascii().eq_ignore_ascii_case(b"chunked");
 
-    match single_line(headers, header::TRANSFER_ENCODING) {
+    match single_header(headers, header::TRANSFER_ENCODING) {
         Ok(None) => Ok(()),
         Ok(Some(line)) if is_chunked(line.as_bytes()) => Ok(()),
-        Ok(Some(_)) | Err(RepeatedHeader) => Err(ProtocolError::UnsupportedCoding),
+        Ok(Some(_)) | Err(Repeated) => Err(ProtocolError::UnsupportedCoding),
     }
 }
 
@@ -154,10 +139,10 @@ fn effective_authority(parts: &Parts) -> Result<&str, ProtocolError> {
 }
 
 fn host_header(headers: &HeaderMap) -> Result<Option<&str>, ProtocolError> {
-    let line = match single_line(headers, header::HOST) {
+    let line = match single_header(headers, header::HOST) {
         Ok(Some(line)) => line,
         Ok(None) => return Ok(None),
-        Err(RepeatedHeader) => {
+        Err(Repeated) => {
             return Err(ProtocolError::Framing(
                 "the Host header appears more than once",
             ));
@@ -261,8 +246,7 @@ fn check_target(parts: &Parts) -> Result<(), ProtocolError> {
 /// Looks for `pseudonym` in `CDN-Loop`, whose members are `NAME[; PARAMETER]...` (RFC 8586 §2).
 fn has_looped(headers: &HeaderMap, pseudonym: &str) -> bool {
     list(headers, HeaderName::from_static(CDN_LOOP))
-        .filter_map(|member| member.split(|&byte| byte == b';').next())
-        .any(|name| name.trim_ascii().eq_ignore_ascii_case(pseudonym.as_bytes()))
+        .any(|member| without_parameters(member).eq_ignore_ascii_case(pseudonym.as_bytes()))
 }
 
 fn is_final_recipient(parts: &Parts) -> Result<bool, ProtocolError> {
@@ -270,10 +254,10 @@ fn is_final_recipient(parts: &Parts) -> Result<bool, ProtocolError> {
         return Ok(false);
     }
 
-    let line = match single_line(&parts.headers, header::MAX_FORWARDS) {
+    let line = match single_header(&parts.headers, header::MAX_FORWARDS) {
         Ok(Some(line)) => line,
         Ok(None) => return Ok(false),
-        Err(RepeatedHeader) => {
+        Err(Repeated) => {
             return Err(ProtocolError::Invalid(
                 "the Max-Forwards header appears more than once",
             ));
@@ -290,7 +274,7 @@ fn is_final_recipient(parts: &Parts) -> Result<bool, ProtocolError> {
 
 #[cfg(test)]
 mod tests {
-    use http::Request;
+    use http::{HeaderValue, Request};
 
     use super::*;
 

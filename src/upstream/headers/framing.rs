@@ -6,8 +6,8 @@ use http::{
     header::{CONTENT_LENGTH, MaxSizeReached, TRANSFER_ENCODING},
 };
 use http_body::Body;
+use oncegate_core::idempotency::message::request::single_header;
 
-use super::only_line;
 use crate::upstream::RequestBody;
 
 /// Replaces any `Content-Length` and `Transfer-Encoding` with the one header that matches the body,
@@ -62,11 +62,15 @@ pub(crate) fn set_framing(request: &mut Request<RequestBody>) -> Result<(), MaxS
 }
 
 fn has_nonzero_content_length(headers: &HeaderMap, length: u64) -> bool {
-    // Requiring a first digit from 1 to 9 rejects `+5` and `05`, which `parse` would accept.
-    let Some(line @ [b'1'..=b'9', ..]) = only_line(headers, CONTENT_LENGTH) else {
+    let Ok(Some(line)) = single_header(headers, CONTENT_LENGTH) else {
         return false;
     };
-    str::from_utf8(line).is_ok_and(|digits| digits.parse() == Ok(length))
+
+    // Requiring a first digit from 1 to 9 rejects `+5` and `05`, which `parse` would accept.
+    matches!(line.as_bytes(), [b'1'..=b'9', ..])
+        && line
+            .to_str()
+            .is_ok_and(|digits| digits.parse() == Ok(length))
 }
 
 fn is_framing(name: &HeaderName) -> bool {

@@ -9,7 +9,10 @@ use http::{HeaderMap, HeaderName};
 use sfv::{BareItemFromInput, KeyRef, Parser, visitor::ParameterVisitor};
 
 use crate::idempotency::{
-    message::{ExtractError, request::trim_ows},
+    message::{
+        ExtractError,
+        request::{single_header, trim_ows},
+    },
     policy::KeyRules,
 };
 
@@ -79,16 +82,10 @@ impl IdempotencyKey {
         name: &HeaderName,
         rules: &KeyRules,
     ) -> Result<Option<Self>, KeyError> {
-        let mut values = headers.get_all(name).iter();
-        let Some(value) = values.next() else {
-            return Ok(None);
-        };
-
-        if values.next().is_some() {
-            return Err(KeyError::RepeatedHeader);
-        }
-
-        Self::parse(value.as_bytes(), rules).map(Some)
+        let value = single_header(headers, name).map_err(|_| KeyError::RepeatedHeader)?;
+        value
+            .map(|value| Self::parse(value.as_bytes(), rules))
+            .transpose()
     }
 
     /// Parses a header value: either a structured field string (RFC 9651 §4.2.5) or the same key

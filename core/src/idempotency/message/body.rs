@@ -3,8 +3,8 @@
 use serde_json::value::RawValue;
 
 use super::{
-    ExtractError, at_most_one,
-    request::{trim_ows, unquote},
+    ExtractError,
+    request::{at_most_one, trim_ows, unquote},
     to_text,
 };
 

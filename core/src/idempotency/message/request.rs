@@ -6,7 +6,10 @@
 
 use std::borrow::Cow;
 
-use http::{HeaderMap, HeaderName, Method, header};
+use http::{
+    HeaderMap, HeaderName, HeaderValue, Method,
+    header::{self, AsHeaderName},
+};
 
 /// A borrowed view of a request's method, target and headers.
 #[derive(Clone, Copy, Debug)]
@@ -27,6 +30,36 @@ impl<'a> RequestHead<'a> {
     pub fn query(&self) -> &'a str {
         self.target.split_once('?').map_or("", |(_, query)| query)
     }
+}
+
+/// The error for a value that occurs more than once. That is ambiguous, because applications may
+/// use the first, the last or all of them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Repeated;
+
+pub(crate) fn at_most_one<T>(mut items: impl Iterator<Item = T>) -> Result<Option<T>, Repeated> {
+    let first = items.next();
+    match items.next() {
+        Some(_) => Err(Repeated),
+        None => Ok(first),
+    }
+}
+
+/// Returns the value of the header `name`, or `None` if it is absent.
+///
+/// # Errors
+/// Fails if the header has several lines, even equal ones.
+pub fn single_header(
+    headers: &HeaderMap,
+    name: impl AsHeaderName,
+) -> Result<Option<&HeaderValue>, Repeated> {
+    at_most_one(headers.get_all(name).iter())
+}
+
+/// Returns what precedes the parameters of a value, such as `text/xml` in `text/xml; charset=utf-8`.
+pub fn without_parameters(value: &[u8]) -> &[u8] {
+    let first_piece = value.split(|&byte| byte == b';').next();
+    trim_ows(first_piece.unwrap_or_default())
 }
 
 /// Returns the headers whose name satisfies `keep`, in their original order, which
@@ -171,14 +204,9 @@ pub fn is_preflight(method: &Method, headers: &HeaderMap) -> bool {
 pub fn is_grpc(headers: &HeaderMap) -> bool {
     const PREFIX: &[u8] = b"application/grpc";
 
-    let mut lines = headers.get_all(header::CONTENT_TYPE).iter();
-    let Some(line) = lines.next() else {
+    let Ok(Some(line)) = single_header(headers, header::CONTENT_TYPE) else {
         return false;
     };
-    let is_repeated = lines.next().is_some();
-    if is_repeated {
-        return false;
-    }
 
     let content_type = line.as_bytes().trim_ascii_start();
     let Some(start) = content_type.get(..PREFIX.len()) else {

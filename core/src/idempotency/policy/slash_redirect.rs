@@ -3,7 +3,10 @@
 
 use http::{HeaderMap, StatusCode, header};
 
-use crate::idempotency::{Policy, RequestHead, message::request::normalize_authority};
+use crate::idempotency::{
+    Policy, RequestHead,
+    message::request::{normalize_authority, single_header},
+};
 
 /// Returns whether a response releases the key because it is a 301 to the request's own URL, except
 /// for a trailing slash. Such a response comes from a router, such as Django's, before any handler
@@ -38,13 +41,8 @@ pub(crate) fn is_slash_redirect(
 }
 
 fn single_location(headers: &HeaderMap) -> Option<&str> {
-    let mut values = headers.get_all(header::LOCATION).iter();
-    let first = values.next()?;
-    if values.next().is_some() {
-        return None;
-    }
-
-    first.to_str().ok()
+    let location = single_header(headers, header::LOCATION).ok().flatten()?;
+    location.to_str().ok()
 }
 
 fn differ_by_trailing_slash(one: &str, other: &str) -> bool {

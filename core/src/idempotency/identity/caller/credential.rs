@@ -10,7 +10,10 @@ use super::{
     signed::{self, Signer},
 };
 use crate::idempotency::{
-    message::{FieldSource, Message, request::trim_ows},
+    message::{
+        FieldSource, Message,
+        request::{single_header, trim_ows},
+    },
     policy::{ScopeRules, ScopeSource},
 };
 
@@ -165,7 +168,7 @@ fn header_credential<'a>(
         return Ok(Some(signature));
     }
 
-    let Some(value) = single_header(headers, name)? else {
+    let Some(value) = trimmed_header(headers, name)? else {
         return Ok(None);
     };
     if source.is_authorization() && is_lone_scheme(value) {
@@ -186,7 +189,7 @@ fn is_lone_scheme(value: &[u8]) -> bool {
 /// # Errors
 /// Fails if there is more than one `Authorization` header.
 pub fn bearer_token(headers: &HeaderMap) -> Result<Option<&[u8]>, CallerError> {
-    let Some(authorization) = single_header(headers, &header::AUTHORIZATION)? else {
+    let Some(authorization) = trimmed_header(headers, &header::AUTHORIZATION)? else {
         return Ok(None);
     };
 
@@ -196,16 +199,12 @@ pub fn bearer_token(headers: &HeaderMap) -> Result<Option<&[u8]>, CallerError> {
     }
 }
 
-fn single_header<'a>(
+fn trimmed_header<'a>(
     headers: &'a HeaderMap,
     name: &HeaderName,
 ) -> Result<Option<&'a [u8]>, CallerError> {
-    let mut values = headers.get_all(name).iter();
-    let first = values.next();
-    if values.next().is_some() {
-        return Err(CallerError::AmbiguousCredential);
-    }
-    Ok(first.map(|value| trim_ows(value.as_bytes())))
+    let value = single_header(headers, name).map_err(|_| CallerError::AmbiguousCredential)?;
+    Ok(value.map(|value| trim_ows(value.as_bytes())))
 }
 
 /// Returns the decoded value of a query parameter, and fails if it is repeated. A value that is not

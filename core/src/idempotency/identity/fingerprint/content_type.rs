@@ -7,7 +7,7 @@ use crate::idempotency::{
     identity::digest::Digest,
     message::{
         multipart::MAX_BOUNDARY_BYTES,
-        request::{split_unquoted, trim_ows, unquote},
+        request::{single_header, split_unquoted, trim_ows, unquote, without_parameters},
     },
 };
 
@@ -69,7 +69,9 @@ impl<'a> ContentType<'a> {
     pub(super) fn may_be_form(&self) -> bool {
         match self.values.as_slice() {
             [] => true,
-            [value] => media_type(value).eq_ignore_ascii_case(b"application/x-www-form-urlencoded"),
+            [value] => {
+                without_parameters(value).eq_ignore_ascii_case(b"application/x-www-form-urlencoded")
+            }
             [_, _, ..] => false,
         }
     }
@@ -114,22 +116,13 @@ impl<'a> Multipart<'a> {
 /// Returns whether the only `Content-Type` is `application/json`, `text/json` or an `application`
 /// type with the suffix `+json` (RFC 6839 §3.1).
 pub fn has_json_type(headers: &HeaderMap) -> bool {
-    let mut values = headers.get_all(header::CONTENT_TYPE).iter();
-    let Some(value) = values.next() else {
+    let Ok(Some(value)) = single_header(headers, header::CONTENT_TYPE) else {
         return false;
     };
-    if values.next().is_some() {
-        return false;
-    }
 
-    let lowercase = media_type(value.as_bytes()).to_ascii_lowercase();
+    let lowercase = without_parameters(value.as_bytes()).to_ascii_lowercase();
     let has_suffix = lowercase.starts_with(b"application/") && lowercase.ends_with(b"+json");
     has_suffix || lowercase == b"application/json" || lowercase == b"text/json"
-}
-
-fn media_type(value: &[u8]) -> &[u8] {
-    let first_piece = value.split(|&byte| byte == b';').next();
-    trim_ows(first_piece.unwrap_or_default())
 }
 
 /// Returns whether a lenient parser could treat `parameter` as the boundary.

@@ -29,7 +29,10 @@ use crate::idempotency::{
     },
     message::{
         ExtractError,
-        request::{connection_lists, connection_may_list, is_grpc, is_preflight, is_same_name},
+        request::{
+            connection_lists, connection_may_list, is_grpc, is_preflight, is_same_name,
+            single_header,
+        },
     },
     policy::{Mode, Policy, ScopeSource},
     protocol::rejection::{InvalidRequest, Rejection},
@@ -126,8 +129,7 @@ fn admit_enforcing(
 
     // With two `Content-Type` headers the upstream could use either, so the meaning of the body is
     // ambiguous. That matters unless the request is certain to be unprotected.
-    let content_types = headers.get_all(header::CONTENT_TYPE).iter().count();
-    if content_types > 1 {
+    if single_header(headers, header::CONTENT_TYPE).is_err() {
         let may_be_protected = policy.key.required || lookup != Ok(KeyLookup::Absent);
         if may_be_protected {
             return reject_as_invalid(InvalidRequest::Http("more than one Content-Type header"));
