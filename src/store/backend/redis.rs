@@ -20,6 +20,7 @@ mod record;
 mod router;
 mod scan;
 mod scripts;
+mod setting_warning;
 mod write;
 
 use std::{collections::BTreeSet, sync::Arc};

@@ -46,7 +46,7 @@ use self::{
     per_worker::connect_workers,
     replica_wait::ReplicaWaitQueue,
 };
-use super::{info::info_field, preflight::SettingWarning};
+use super::{info::info_field, setting_warning::SettingWarning};
 use crate::{
     runtime::workers,
     store::{RedisEndpoint, StoreError, error::Refusal},

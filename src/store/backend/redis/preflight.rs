@@ -10,10 +10,11 @@ mod settings;
 use redis::{ErrorKind, RedisError, cmd};
 
 use self::acl::{Need, setuser_hint};
-pub(super) use self::settings::{
-    SettingWarning, check_primary_info, check_replica_info, eviction_policy,
+pub(super) use self::settings::{check_primary_info, check_replica_info, eviction_policy};
+use super::{
+    conn::{NodeConnections, connect::ConnectOptions, errors},
+    setting_warning::SettingWarning,
 };
-use super::conn::{NodeConnections, connect::ConnectOptions, errors};
 use crate::{
     store::{StoreError, error::Refusal},
     tls,
