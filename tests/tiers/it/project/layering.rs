@@ -5,7 +5,7 @@ mod scan;
 
 use std::{collections::BTreeSet, process::Command};
 
-use self::scan::{code, has_word, paths};
+use self::scan::{Path, paths};
 use crate::support::repo::{list_files, read_repo_file, repo_root};
 
 /// Each top-level module, and the space-separated modules that it may import.
@@ -73,18 +73,14 @@ fn forbidden_imports(file: &str, text: &str) -> BTreeSet<String> {
         return BTreeSet::from([format!("{module} is missing from LAYERS")]);
     };
     let mut forbidden = BTreeSet::new();
-    // Inline tests end the file, and are one module deeper.
-    let code = code(text);
-    let depth = file.trim_start_matches("core/").matches('/').count();
-    let (items, tests) = code.split_once("mod tests {").unwrap_or((&code, ""));
-    let at_depth = |code, depth| paths(code).into_iter().map(move |path| (path, depth));
-    for (path, depth) in at_depth(items, depth).chain(at_depth(tests, depth + 1)) {
+    let file_depth = file.trim_start_matches("core/").matches('/').count();
+    for Path { text: path, depth } in paths(text) {
         let mut segments = path.split("::").peekable();
         let mut levels_up = 0;
         while segments.next_if_eq(&"super").is_some() {
             levels_up += 1;
         }
-        let from_root = levels_up >= depth
+        let from_root = levels_up >= file_depth + depth
             || segments
                 .next_if(|name| ["crate", "oncegate", "oncegate_core"].contains(name))
                 .is_some();
@@ -124,18 +120,18 @@ fn impurities(text: &str) -> BTreeSet<String> {
         "std::io",
         "std::os",
     ];
-    let code = code(text);
-    let paths = paths(&code);
+    let paths: BTreeSet<_> = paths(text).into_iter().map(|path| path.text).collect();
+    let segments: BTreeSet<_> = paths.iter().flat_map(|path| path.split("::")).collect();
     let words = WORDS
         .into_iter()
-        .filter(|word| has_word(&code, word))
+        .filter(|word| segments.contains(word))
         .map(str::to_owned);
     let roots = ["redis", "rusqlite", "tokio_postgres"]
         .into_iter()
         .filter(|root| {
             paths
                 .iter()
-                .any(|path| path.split("::").next() == Some(*root))
+                .any(|path| path.starts_with(&format!("{root}::")))
         });
     // IP address types perform no I/O.
     let is_data = |path: &str| {
@@ -236,6 +232,11 @@ fn forbidden_imports_are_detected_in_any_syntax() {
             "src/runtime.rs",
             "use oncegate_core::idempotency;",
             "oncegate_core::idempotency",
+        ),
+        (
+            "src/admin.rs",
+            "m! { x => crate::proxy::f::<u8>() }",
+            "crate::proxy::f",
         ),
         ("src/admin.rs", "use crate::proxy;", "crate::proxy"),
         ("core/src/routes.rs", "use crate::*;", "crate::*"),
