@@ -34,7 +34,7 @@ impl StoreKey {
     pub fn hash_key(&self) -> HashKey {
         HashKey(Some(DerivedKey {
             store_key_id: self.id(),
-            bytes: self.derive("oncegate/hash-key/v1"),
+            mac: MacKey::new(&self.derive("oncegate/hash-key/v1")),
         }))
     }
 
@@ -44,7 +44,7 @@ impl StoreKey {
     }
 
     fn derive(&self, domain: &str) -> [u8; 32] {
-        mac(&self.0, domain, b"")
+        MacKey::new(&self.0).sign(domain, b"")
     }
 }
 
@@ -62,13 +62,13 @@ impl KeyId {
 }
 
 /// The optional HMAC key for record IDs, fingerprints and caller tags (`store.hash_key`).
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone)]
 pub struct HashKey(Option<DerivedKey>);
 
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone)]
 struct DerivedKey {
     store_key_id: KeyId,
-    bytes: [u8; 32],
+    mac: MacKey,
 }
 
 impl HashKey {
@@ -84,11 +84,20 @@ impl HashKey {
     /// Returns the HMAC of `hash`, or `hash` itself if there is no key.
     pub(super) fn apply(&self, domain: &str, hash: [u8; 32]) -> [u8; 32] {
         match &self.0 {
-            Some(key) => mac(&key.bytes, domain, &hash),
+            Some(key) => key.mac.sign(domain, &hash),
             None => hash,
         }
     }
 }
+
+/// Compares the IDs, as instances do when they compare their settings.
+impl PartialEq for HashKey {
+    fn eq(&self, other: &Self) -> bool {
+        self.id() == other.id()
+    }
+}
+
+impl Eq for HashKey {}
 
 impl fmt::Debug for HashKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -145,17 +154,25 @@ impl Keyring {
     }
 }
 
-/// Computes HMAC-SHA-256 over the length-prefixed `domain` and `message`. Domain strings are
-/// frozen: changing one makes existing records unusable.
-fn mac(key: &[u8; 32], domain: &str, message: &[u8]) -> [u8; 32] {
-    let mut mac =
-        Hmac::<Sha256>::new_from_slice(key).expect("invariant: HMAC takes a key of any length");
+/// An HMAC-SHA-256 key. Setting one up costs nearly as much as using it, so it is done once.
+#[derive(Clone)]
+struct MacKey(Hmac<Sha256>);
 
-    for part in [domain.as_bytes(), message] {
-        mac.update(&(part.len() as u64).to_be_bytes());
-        mac.update(part);
+impl MacKey {
+    fn new(key: &[u8; 32]) -> Self {
+        Self(Hmac::new_from_slice(key).expect("invariant: HMAC takes a key of any length"))
     }
-    mac.finalize().into_bytes().into()
+
+    /// Computes the HMAC of the length-prefixed `domain` and `message`. Domain strings are frozen:
+    /// changing one makes existing records unusable.
+    fn sign(&self, domain: &str, message: &[u8]) -> [u8; 32] {
+        let mut mac = self.0.clone();
+        for part in [domain.as_bytes(), message] {
+            mac.update(&(part.len() as u64).to_be_bytes());
+            mac.update(part);
+        }
+        mac.finalize().into_bytes().into()
+    }
 }
 
 #[cfg(test)]
