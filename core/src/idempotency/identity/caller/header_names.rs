@@ -72,7 +72,9 @@ pub(super) fn classify(name: &HeaderName) -> Option<Kind> {
         // Most requests have these headers, for which the slower rules would give the same result.
         "host" | "user-agent" | "connection" | "accept" | "accept-encoding" | "accept-language"
         | "content-type" | "content-length" | "idempotency-key" | "cookie" | "traceparent"
-        | "via" | "x-forwarded-for" | "x-forwarded-proto" | "x-request-id" => None,
+        | "via" | "x-forwarded-for" | "x-forwarded-port" | "x-forwarded-proto" | "x-request-id" => {
+            None
+        }
         _ if is_tool_header(name) => None,
         name => classify_by_words(name),
     }

@@ -77,11 +77,9 @@ pub(super) fn stable_issuer(issuer: &str, is_hmac: bool) -> &str {
 /// identical token.
 pub(super) fn parse_unverified(credential: &[u8]) -> Option<UnverifiedJwt> {
     let unquoted = credential.strip_suffix(b"\"").unwrap_or(credential);
-    let mut parts = unquoted.split(|&byte| byte == b'.').map(trim_padding);
-    let scheme_and_header = parts.next()?;
-    let payload = parts.next()?;
-    let signature = parts.next()?;
-    if parts.next().is_some() || !is_base64url(signature) {
+    let (scheme_and_header, rest) = split_first_part(unquoted)?;
+    let (payload, signature) = split_first_part(rest)?;
+    if !is_base64url(trim_padding(signature)) {
         return None;
     }
 
@@ -113,6 +111,12 @@ fn names_hmac(header: &[u8]) -> Option<bool> {
         Some(Header { alg }) => Some(matches!(alg.as_str(), "HS256" | "HS384" | "HS512")),
         None => decode_object(header).map(|AnyObject {}| false),
     }
+}
+
+/// Returns what precedes the first dot, without padding, and what follows it.
+fn split_first_part(text: &[u8]) -> Option<(&[u8], &[u8])> {
+    let dot = memchr::memchr(b'.', text)?;
+    Some((trim_padding(&text[..dot]), &text[dot + 1..]))
 }
 
 /// Removes Base64 padding, which some issuers add, such as AWS load balancers.
@@ -164,6 +168,15 @@ impl<'de> Deserialize<'de> for Claims {
     }
 }
 
+#[derive(Deserialize)]
+#[serde(field_identifier, rename_all = "lowercase")]
+enum ClaimName {
+    Iss,
+    Sub,
+    #[serde(other)]
+    Other,
+}
+
 struct ClaimsVisitor;
 
 impl<'de> Visitor<'de> for ClaimsVisitor {
@@ -179,11 +192,11 @@ impl<'de> Visitor<'de> for ClaimsVisitor {
             sub: Value::Null,
         };
 
-        while let Some(name) = map.next_key::<String>()? {
-            match name.as_str() {
-                "iss" => claims.iss = map.next_value()?,
-                "sub" => claims.sub = map.next_value()?,
-                _ => {
+        while let Some(name) = map.next_key()? {
+            match name {
+                ClaimName::Iss => claims.iss = map.next_value()?,
+                ClaimName::Sub => claims.sub = map.next_value()?,
+                ClaimName::Other => {
                     map.next_value::<IgnoredAny>()?;
                 }
             }
@@ -211,9 +224,12 @@ fn decode_object<T: DeserializeOwned>(part: &[u8]) -> Option<T> {
 fn is_base64url(part: &[u8]) -> bool {
     // A character holds six bits, so a last group of one character would not encode a whole byte.
     let has_valid_length = part.len() % 4 != 1;
-    let is_in_alphabet = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
+    let is_in_alphabet = |byte: &u8| byte.is_ascii_alphanumeric() | matches!(byte, b'-' | b'_');
 
-    has_valid_length && part.iter().all(is_in_alphabet)
+    // Unlike `all`, `fold` has no early exit, so the compiler can test many bytes at once.
+    part.iter().fold(has_valid_length, |is_valid, byte| {
+        is_valid & is_in_alphabet(byte)
+    })
 }
 
 /// Base64url without padding (RFC 7515 §2). Nonzero trailing bits are accepted, as most verifiers
