@@ -42,6 +42,16 @@ impl<'a> Body<'a> {
         }
     }
 
+    /// Returns the content if it is text that starts like a JSON object or array, and is safe to
+    /// parse. It may still be malformed.
+    pub(super) fn json_container(&self) -> Option<&'a str> {
+        let is_container = matches!(self.content.trim_ascii_start(), [b'{' | b'[', ..]);
+        if !is_container || is_nested_too_deeply(self.content) {
+            return None;
+        }
+        str::from_utf8(self.content).ok()
+    }
+
     pub(super) fn trimmed_text(&self) -> Result<Option<String>, ExtractError> {
         // The bytes of UTF-16 text can also be valid UTF-8. Without this check, such a body would
         // be read as other text, and a condition such as `body=fail` would wrongly be false.

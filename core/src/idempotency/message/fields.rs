@@ -267,7 +267,7 @@ impl<'a> Fields<'a> {
             Ok(values.into_iter().map(Reading::from_text).collect())
         });
         in_json.read_body(message, |body, pointers| {
-            let targets = json::select_all(body.json()?, pointers).into_iter();
+            let targets = json::select_in_body(body, pointers)?.into_iter();
             Ok(targets
                 .map(|target| Reading::from_json(target, message.body))
                 .collect())

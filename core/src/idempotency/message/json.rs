@@ -12,7 +12,7 @@ use std::{
 use serde::de::{Deserializer as _, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
 
-use super::{ByName, ExtractError};
+use super::{Body, ByName, ExtractError};
 
 /// Where a pointer leads.
 #[derive(Clone, Copy)]
@@ -42,19 +42,30 @@ type Selected<'a> = Result<Target<'a>, ExtractError>;
 
 /// Returns the target of each of `pointers`, which are lists of unescaped segments. A result does
 /// not depend on the other pointers.
-pub(super) fn select_all<'a>(document: &'a RawValue, pointers: &[&[String]]) -> Vec<Selected<'a>> {
-    let cursors = pointers
-        .iter()
-        .enumerate()
-        .map(|(result_index, &segments)| Cursor {
-            result_index,
-            segments,
-        })
-        .collect();
-
+pub(super) fn select_all<'a>(
+    document: &'a RawValue,
+    pointers: &[&[String]],
+) -> Result<Vec<Selected<'a>>, ExtractError> {
     let mut results = vec![Ok(Target::Absent); pointers.len()];
-    descend(document, cursors, &mut results);
-    results
+    descend(document, Cursor::all(pointers), &mut results)?;
+    Ok(results)
+}
+
+/// Like [`select_all`], for a body that has not been validated. Fails like [`Body::json`].
+pub(super) fn select_in_body<'a>(
+    body: &Body<'a>,
+    pointers: &[&[String]],
+) -> Result<Vec<Selected<'a>>, ExtractError> {
+    // The search of an object or array validates all of it, so that needs no pass of its own.
+    if pointers.iter().all(|segments| !segments.is_empty())
+        && let Some(container) = body.json_container()
+    {
+        let mut results = vec![Ok(Target::Absent); pointers.len()];
+        enter(container, Cursor::all(pointers), &mut results)?;
+        return Ok(results);
+    }
+
+    select_all(body.json()?, pointers)
 }
 
 /// The part of a pointer that has not been followed yet.
@@ -63,32 +74,57 @@ struct Cursor<'p> {
     segments: &'p [String],
 }
 
+impl<'p> Cursor<'p> {
+    fn all(pointers: &[&'p [String]]) -> Vec<Self> {
+        let numbered = pointers.iter().enumerate();
+        numbered
+            .map(|(result_index, &segments)| Self {
+                result_index,
+                segments,
+            })
+            .collect()
+    }
+}
+
 /// Follows `cursors` from `value`, and writes their targets to `results`. A cursor that leads
 /// nowhere keeps the initial result, `Absent`. The recursion is only as deep as the longest
 /// pointer.
-fn descend<'a>(value: &'a RawValue, cursors: Vec<Cursor<'_>>, results: &mut [Selected<'a>]) {
-    // A cursor either ends at `value`, or goes on with the others that have the same next segment.
-    let mut by_next_segment: BTreeMap<&str, Vec<Cursor<'_>>> = BTreeMap::new();
-    for mut cursor in cursors {
-        let Some((next, rest)) = cursor.segments.split_first() else {
-            results[cursor.result_index] = Ok(Target::Value(value));
-            continue;
-        };
-        cursor.segments = rest;
-        by_next_segment.entry(next).or_default().push(cursor);
+fn descend<'a>(
+    value: &'a RawValue,
+    mut cursors: Vec<Cursor<'_>>,
+    results: &mut [Selected<'a>],
+) -> Result<(), ExtractError> {
+    for ended in cursors.extract_if(.., |cursor| cursor.segments.is_empty()) {
+        results[ended.result_index] = Ok(Target::Value(value));
     }
 
     let has_children = value.get().starts_with(['{', '[']);
-    if by_next_segment.is_empty() || !has_children {
-        return;
+    if cursors.is_empty() || !has_children {
+        return Ok(());
+    }
+    enter(value.get(), cursors, results)
+}
+
+/// Follows `cursors` into the children of the object or array `container`.
+fn enter<'a>(
+    container: &'a str,
+    cursors: Vec<Cursor<'_>>,
+    results: &mut [Selected<'a>],
+) -> Result<(), ExtractError> {
+    let mut by_next_segment: BTreeMap<&str, Vec<Cursor<'_>>> = BTreeMap::new();
+    for mut cursor in cursors {
+        if let Some(next) = cursor.segments.split_off_first() {
+            by_next_segment.entry(next).or_default().push(cursor);
+        }
     }
 
     let next_segments: Vec<&str> = by_next_segment.keys().copied().collect();
-    let children = select_children(value, &next_segments);
+    let children =
+        select_children(container, &next_segments).map_err(|_| ExtractError::Malformed)?;
 
     for (cursors, child) in by_next_segment.into_values().zip(children) {
         match child {
-            Ok(Target::Value(child_value)) => descend(child_value, cursors, results),
+            Ok(Target::Value(child_value)) => descend(child_value, cursors, results)?,
             Ok(Target::Absent | Target::MemberOfArray) | Err(_) => {
                 for cursor in cursors {
                     results[cursor.result_index] = child;
@@ -96,17 +132,18 @@ fn descend<'a>(value: &'a RawValue, cursors: Vec<Cursor<'_>>, results: &mut [Sel
             }
         }
     }
+    Ok(())
 }
 
-/// Parses one level of the object or array `parent`. Returns the member or element that each of
-/// `segments` names, in their order.
-fn select_children<'a>(parent: &'a RawValue, segments: &[&str]) -> Vec<Selected<'a>> {
-    let mut parser = serde_json::Deserializer::from_str(parent.get());
-
-    match parser.deserialize_any(ChildSelector { segments }) {
-        Ok(children) => children,
-        Err(_) => vec![Err(ExtractError::Malformed); segments.len()],
-    }
+/// Returns the member or element of `container` that each of `segments` names, in their order.
+fn select_children<'a>(
+    container: &'a str,
+    segments: &[&str],
+) -> serde_json::Result<Vec<Selected<'a>>> {
+    let mut parser = serde_json::Deserializer::from_str(container);
+    let children = parser.deserialize_any(ChildSelector { segments })?;
+    parser.end()?;
+    Ok(children)
 }
 
 struct ChildSelector<'s> {
@@ -202,4 +239,34 @@ fn decode_name(quoted: &RawValue) -> Option<Cow<'_, str>> {
 fn array_index(segment: &str) -> Option<usize> {
     let index: usize = segment.parse().ok()?;
     (index.to_string() == segment).then_some(index)
+}
+
+#[cfg(test)]
+mod tests {
+    use http::HeaderMap;
+
+    use super::*;
+    use crate::idempotency::Message;
+
+    #[test]
+    fn search_rejects_the_same_bodies_as_a_full_parse() {
+        let valid = br#" {"a":[1,{"b":"\u00e9"}],"\n":-1e9,"c":{}} "#;
+        let headers = HeaderMap::new();
+
+        for position in 0..valid.len() {
+            for byte in *b" {}[],:\"\\1x\x0C\xFF" {
+                let mut changed = *valid;
+                changed[position] = byte;
+                let message = Message {
+                    headers: &headers,
+                    query: "",
+                    body: &changed,
+                };
+                let body = message.typed_body().unwrap();
+
+                let searched = select_in_body(&body, &[&["a".to_owned()]]);
+                assert_eq!(searched.err(), body.json().err(), "{position} {byte}");
+            }
+        }
+    }
 }

@@ -55,7 +55,7 @@ impl JsonPointer {
         &self,
         document: &'a RawValue,
     ) -> Result<Option<&'a RawValue>, ExtractError> {
-        let target = json::select_all(document, &[self.segments()])
+        let target = json::select_all(document, &[self.segments()])?
             .pop()
             .transpose()?;
         Ok(target.and_then(json::Target::value))
