@@ -160,10 +160,14 @@ impl RecordEncoder {
 fn encode_encrypted(cipher: &Cipher, id: &RecordId, record: &Record) -> Vec<u8> {
     let with_encrypted_references = encrypt_references(cipher, id, record);
     let record = with_encrypted_references.as_ref().unwrap_or(record);
-    let plain = Bytes::from(codec::encode(id, record));
+    let plain = codec::encode(id, record);
+    if record.state.response().is_none() {
+        return plain;
+    }
 
+    let plain = Bytes::from(plain);
     let Ok(Some(offset)) = codec::response_offset(id, &plain) else {
-        // The record has no response. An error is not expected, because `plain` was just encoded.
+        // This is not expected, because `plain` was just encoded with a response.
         return plain.into();
     };
     let (before_response, response) = plain.split_at(offset);

@@ -332,7 +332,7 @@ fn put_length(out: &mut Vec<u8>, mut length: usize) {
 /// fields of later releases, up to the end
 /// ```
 fn encode_details(details: &RequestDetails) -> Vec<u8> {
-    const USUAL_LEN: usize = 128;
+    const USUAL_LEN: usize = 256;
 
     let method = details.method.as_ref().map(Method::as_str);
     let stamp = details.stamp.map(encode_stamp);
@@ -370,7 +370,9 @@ fn put_optional(out: &mut Vec<u8>, value: Option<impl AsRef<[u8]>>) {
 
 /// Encodes the source and the value of each reference, each with a length prefix.
 pub fn encode_references(references: &[Reference]) -> Vec<u8> {
-    let mut out = Vec::new();
+    const USUAL_LEN: usize = 64;
+
+    let mut out = Vec::with_capacity(USUAL_LEN * references.len());
     for Reference { source, value } in references {
         put_bytes(&mut out, source.as_bytes());
         put_bytes(&mut out, value.as_bytes());

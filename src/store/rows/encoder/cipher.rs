@@ -36,6 +36,8 @@ impl Cipher {
     pub(super) fn append_encrypted(&self, out: &mut Vec<u8>, associated: &[u8], message: &[u8]) {
         let mut nonce = [0; NONCE_LEN];
         getrandom::fill(&mut nonce).expect("the OS provides random bytes");
+
+        out.reserve(message.len() + OVERHEAD);
         out.extend_from_slice(&self.key_id.0);
         out.extend_from_slice(&nonce);
 

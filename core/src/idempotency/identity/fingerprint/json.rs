@@ -12,6 +12,9 @@ use crate::idempotency::message::JsonPointer;
 /// Maximum nesting of arrays and objects, which bounds the recursion.
 const MAX_DEPTH: usize = 128;
 
+/// Most objects have no more members than this.
+const USUAL_MEMBERS: usize = 16;
+
 const STRING_TAG: u8 = b'"';
 /// Ends a string in the canonical form. It occurs neither in UTF-8 nor in an encoded surrogate.
 const STRING_END: u8 = 0xFF;
@@ -46,6 +49,7 @@ pub(super) fn canonical(body: &[u8], ignore: &[String]) -> Option<Vec<u8>> {
     let mut reader = Canonicalizer {
         rest: body,
         out: Vec::with_capacity(body.len() + 1),
+        sorted: Vec::new(),
     };
     let root_depth = 0;
     reader.read_value(root_depth, &ignored)?;
@@ -66,6 +70,8 @@ pub(super) fn canonical(body: &[u8], ignore: &[String]) -> Option<Vec<u8>> {
 struct Canonicalizer<'a> {
     rest: &'a [u8],
     out: Vec<u8>,
+    /// The buffer in which every object is sorted. It is empty at other times.
+    sorted: Vec<u8>,
 }
 
 /// The offsets of an object member in the output.
@@ -97,7 +103,7 @@ impl Canonicalizer<'_> {
         self.out.push(b'{');
         let start = self.out.len();
 
-        let mut members = Vec::new();
+        let mut members = Vec::with_capacity(USUAL_MEMBERS);
         self.skip_whitespace();
         let mut has_more = self.rest.first() != Some(&b'}');
         while has_more {
@@ -155,12 +161,13 @@ impl Canonicalizer<'_> {
             return None;
         }
 
-        let mut sorted = Vec::with_capacity(out.len() - start);
+        self.sorted.reserve(out.len() - start);
         for member in members.iter().filter(|member| !member.is_ignored) {
-            sorted.extend_from_slice(out.get(member.start..member.end)?);
+            self.sorted
+                .extend_from_slice(out.get(member.start..member.end)?);
         }
         self.out.truncate(start);
-        self.out.append(&mut sorted);
+        self.out.append(&mut self.sorted);
         Some(())
     }
 
