@@ -8,8 +8,11 @@ use std::{
     },
 };
 
+use serde::ser::{SerializeMap as _, Serializer as _};
 use serde_json::{Map, Value};
 use tracing::{Event, Subscriber, field::Field};
+use tracing_log::NormalizeEvent as _;
+use tracing_serde::SerdeMapVisitor;
 use tracing_subscriber::{
     fmt::{
         FmtContext, FormatEvent, FormatFields,
@@ -23,7 +26,7 @@ use crate::telemetry::{
     unsafe_text::{JsonEscape, is_unsafe},
 };
 
-/// Selects tracing-subscriber's text or JSON format for each event.
+/// Selects the text or JSON format for each event.
 ///
 /// [`write_text_field`] and [`write_json_line`] escape and truncate the values, so that any value
 /// is safe to log. The stock text format writes line feeds unchanged, which would let a client
@@ -44,23 +47,37 @@ where
         mut out: Writer<'_>,
         event: &Event<'_>,
     ) -> fmt::Result {
-        let timer: fn(&mut Writer<'_>) -> fmt::Result = write_current_time;
-        let format = format::format().with_timer(timer);
-
-        if !self.is_json.load(Ordering::Relaxed) {
-            return format.with_target(false).format_event(cx, out, event);
+        if self.is_json.load(Ordering::Relaxed) {
+            let json = to_json(event).map_err(|_| fmt::Error)?;
+            let line = String::from_utf8(json).map_err(|_| fmt::Error)?;
+            return write_json_line(&mut out, line);
         }
 
-        let json_format = format
-            .json()
-            .flatten_event(true)
-            .with_current_span(false)
-            .with_span_list(false);
-        let mut line = String::with_capacity(1024);
-        json_format.format_event(cx, Writer::new(&mut line), event)?;
-
-        write_json_line(&mut out, line)
+        let timer: fn(&mut Writer<'_>) -> fmt::Result = write_current_time;
+        let format = format::format().with_timer(timer).with_target(false);
+        format.format_event(cx, out, event)
     }
+}
+
+/// Gives the same object as tracing-subscriber's flattened JSON format, which is slower because
+/// it validates each piece as UTF-8.
+fn to_json(event: &Event<'_>) -> serde_json::Result<Vec<u8>> {
+    // An event from the `log` crate has its target in a field.
+    let normalized = event.normalized_metadata();
+    let metadata = normalized.as_ref().unwrap_or(event.metadata());
+
+    let mut serializer = serde_json::Serializer::new(Vec::with_capacity(1024));
+    let mut object = serializer.serialize_map(None)?;
+    object.serialize_entry("timestamp", &timestamp::rfc3339(timestamp::now()))?;
+    object.serialize_entry("level", metadata.level().as_str())?;
+
+    let mut fields = SerdeMapVisitor::new(object);
+    event.record(&mut fields);
+
+    let mut object = fields.take_serializer()?;
+    object.serialize_entry("target", metadata.target())?;
+    object.end()?;
+    Ok(serializer.into_inner())
 }
 
 fn write_current_time(out: &mut Writer<'_>) -> fmt::Result {
@@ -90,7 +107,7 @@ pub(super) fn write_text_field(
     write_escaped(out, &value)
 }
 
-/// Writes a formatted JSON line. The stock format has no hook for values, so the rare long line is
+/// Writes a formatted JSON line. The serializer has no hook for values, so the rare long line is
 /// parsed again.
 fn write_json_line(out: &mut Writer<'_>, mut line: String) -> fmt::Result {
     if line.len() > MAX_FIELD_BYTES {
