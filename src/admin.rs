@@ -12,6 +12,7 @@ pub(crate) mod auth;
 mod console;
 mod error;
 mod extract;
+mod openapi;
 pub(crate) mod printable;
 mod problems;
 mod readiness;
@@ -228,7 +229,7 @@ impl Admin {
             .route("/readyz", get(readyz))
             .route("/startupz", get(startupz))
             .route("/metrics", get(metrics))
-            .route("/openapi.json", get(openapi))
+            .route("/openapi.json", get(async || Json(&*openapi::DOCUMENT)))
             .method_not_allowed_fallback(method_not_allowed)
             .fallback_service(authenticated)
             .with_state(Arc::clone(self))
@@ -286,11 +287,6 @@ async fn metrics(State(admin): State<Arc<Admin>>, headers: HeaderMap) -> impl In
 
     let (content_type, body) = admin.metrics.encode(accept);
     ([(header::CONTENT_TYPE, content_type)], body)
-}
-
-async fn openapi() -> impl IntoResponse {
-    let headers = [(header::CONTENT_TYPE, "application/json")];
-    (headers, include_str!("admin/openapi.json"))
 }
 
 async fn drain(

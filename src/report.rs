@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use oncegate_core::idempotency::shadow::ShadowStats;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// How long a data loss or a bypass of the store remains a problem.
@@ -23,9 +24,10 @@ pub(crate) const SERVER_ERRORS: &str = "server-errors";
 pub(crate) const UPSTREAM_UNREACHABLE: &str = "upstream-unreachable";
 
 /// The report on one instance. `docs/reference/report.md` describes each member.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub(crate) struct Report {
     /// When the instance started, in RFC 3339 format.
+    #[schemars(extend("format" = "date-time"))]
     pub(crate) since: String,
     /// The store's random ID, once it has one.
     pub(crate) store_id: Option<String>,
@@ -48,13 +50,16 @@ impl Report {
     }
 }
 
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub(crate) struct RouteReport {
     pub(crate) name: String,
+    #[schemars(extend("enum" = ["enforce", "shadow", "off"]))]
     pub(crate) mode: String,
     /// Set in enforce mode.
     pub(crate) requests: Option<Requests>,
     /// Set in shadow mode.
+    #[schemars(with = "serde_json::Value")]
+    #[schemars(extend("oneOf" = [{"$ref": "#/components/schemas/ShadowCounts"}, {"type": "null"}]))]
     pub(crate) shadow: Option<ShadowStats>,
     /// Headers with `idempoten` in their name, of the latest requests without a key.
     pub(crate) key_like_headers: Vec<String>,
@@ -64,7 +69,7 @@ pub(crate) struct RouteReport {
     pub(crate) notes: Vec<Finding>,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub(crate) struct Requests {
     pub(crate) executed: u64,
     pub(crate) server_errors: u64,
@@ -78,7 +83,7 @@ pub(crate) struct Requests {
 }
 
 /// One statement of the report. `kind` is for scripts, and the rest is for people.
-#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub(crate) struct Finding {
     pub(crate) kind: String,
     pub(crate) message: String,

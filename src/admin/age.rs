@@ -3,6 +3,7 @@
 use std::{fmt, str::FromStr, time::Duration};
 
 use oncegate_core::idempotency::WallMillis;
+use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use crate::telemetry::timestamp;
@@ -11,7 +12,8 @@ use crate::telemetry::timestamp;
 const MAX_DURATION_LENGTH: usize = 16;
 
 /// A duration such as `30m`, or a time in RFC 3339.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, JsonSchema)]
+#[schemars(with = "String")]
 pub(crate) enum Age {
     Ago(Duration),
     At(WallMillis),

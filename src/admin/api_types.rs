@@ -1,15 +1,21 @@
 //! The request and response types that the admin API shares with the CLI.
 //!
-//! `docs/reference/admin-api.md` describes each member. Timestamps are RFC 3339 in UTC.
+//! `docs/reference/admin-api.md` describes each member. Timestamps are RFC 3339 in UTC. The
+//! comments on a type that derives `JsonSchema` appear in `GET /openapi.json`.
 
 use std::collections::BTreeMap;
 
-use oncegate_core::idempotency::protocol::operator;
+use oncegate_core::idempotency::{protocol::operator, record::UnknownReasonKind};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
+use strum::VariantNames;
 
 use super::age::Age;
 pub(crate) use crate::store::backend::listing::MAX_PAGE_SIZE;
+
+/// The longest `reason`, which is text for the audit log.
+pub(super) const MAX_REASON_CHARS: usize = 500;
 
 /// The query string of `POST /reload`.
 #[derive(Debug, Deserialize)]
@@ -20,7 +26,7 @@ pub(crate) struct ReloadQuery {
 }
 
 /// The response to `POST /reload`.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub(crate) struct Reloaded {
     pub(crate) file: Option<String>,
     pub(crate) file_changed: bool,
@@ -46,8 +52,8 @@ pub(crate) struct ListQuery {
     pub(crate) limit: Option<usize>,
 }
 
-/// The response to `GET /records`. `cursor` is `None` on the last page.
-#[derive(Debug, Serialize, Deserialize)]
+/// The response to `GET /records`. `cursor` is null on the last page.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub(crate) struct RecordPage {
     pub(crate) records: Vec<RecordInfo>,
     /// How many records were read for this page, including those that did not match.
@@ -67,6 +73,7 @@ pub(crate) struct RecordPage {
     Deserialize,
     clap::ValueEnum,
     strum::AsRefStr,
+    JsonSchema,
 )]
 #[serde(rename_all = "lowercase")]
 #[strum(serialize_all = "lowercase")]
@@ -80,12 +87,15 @@ pub(crate) enum RecordState {
 
 /// A record's metadata. An unreadable record has only `id`, `state` and `problem`, which says why
 /// it cannot be decoded.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Record")]
 pub(crate) struct RecordInfo {
+    #[schemars(extend("$ref" = "#/components/schemas/RecordId"))]
     pub(crate) id: String,
     pub(crate) state: RecordState,
     pub(crate) route: Option<String>,
     /// When the key was claimed.
+    #[schemars(extend("format" = "date-time"))]
     pub(crate) since: Option<String>,
     /// Identifies one claim of the key. This opaque value changes when the key is claimed again or
     /// the record is resolved.
@@ -103,23 +113,31 @@ pub(crate) struct RecordInfo {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) trace_id: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("format" = "uuid"))]
     pub(crate) stamp: Option<String>,
     /// The value of each reference, by where it was read from, such as `json:/order_id`. The values
-    /// are strings, in the order of the route's `reference`.
+    /// are strings, in the order of the route's `reference`. Clients choose them, so escape them for
+    /// display.
     #[serde(default, skip_serializing_if = "Map::is_empty")]
+    #[schemars(with = "BTreeMap<String, String>")]
     pub(crate) references: Map<String, Value>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("enum" = UnknownReasonKind::VARIANTS))]
     pub(crate) unknown_reason: Option<String>,
+    /// The API's status, if it completed the record or left its outcome unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) upstream_status: Option<u16>,
     /// The status of the stored response. Only the dry run of a purge sets it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) status: Option<u16>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("format" = "date-time"))]
     pub(crate) changed_at: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("format" = "date-time"))]
     pub(crate) lease_expires_at: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("format" = "date-time"))]
     pub(crate) expires_at: Option<String>,
     /// Why the record, or only its references, cannot be read.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -138,9 +156,8 @@ impl RecordInfo {
     }
 }
 
-/// The response to `GET /records/{id}`. If the record is unreadable, it has only the members of
-/// `info`.
-#[derive(Default, Serialize, Deserialize)]
+/// The response to `GET /records/{id}`. An unreadable record has only its metadata.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub(crate) struct RecordDetails {
     #[serde(flatten)]
@@ -155,7 +172,7 @@ pub(crate) struct RecordDetails {
 }
 
 /// Describes a record's response, without its headers and body.
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize, Deserialize, JsonSchema)]
 pub(crate) struct ResponseInfo {
     /// Whether the body was stored.
     pub(crate) stored: bool,
@@ -190,63 +207,75 @@ pub(crate) enum ShownBody {
     Base64(String),
 }
 
-/// The states in which a record can be resolved.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// The states in which a record can be resolved. `completed` requires `attempt`, and an
+/// `upstream_status` of 400 or above.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum SeenState {
     #[default]
     Unknown,
-    /// A [stored error](RecordInfo::stored_error).
     Completed,
 }
 
 /// The body of `POST /records/{id}/resolve`. `status`, `body` and `content_type` describe the
 /// response to replay.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ResolveRequest {
+    /// True completes the record, and false deletes it.
     pub(crate) executed: bool,
-    /// If set, the record is resolved only if it still has this [`RecordInfo::attempt`].
+    /// If set, the record is resolved only if it still has this `attempt`.
     pub(crate) attempt: Option<String>,
     /// The record is resolved only if it is still in this state.
     #[serde(default)]
     pub(crate) state: SeenState,
+    /// Without it, retries get `response-not-stored`. It is required to replace a stored 4xx.
+    #[schemars(range(min = 200, max = 599))]
     pub(crate) status: Option<u16>,
     pub(crate) body: Option<String>,
     pub(crate) content_type: Option<String>,
+    #[schemars(required, length(min = 1, max = MAX_REASON_CHARS))]
     pub(crate) reason: Option<String>,
 }
 
 /// The body of `POST /records/{id}/release`.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ReleaseRequest {
-    /// Whether to also release a live claim or an unreadable record. `None` means `false`.
+    /// Whether to also release a live claim or an unreadable record.
     pub(crate) force: Option<bool>,
+    #[schemars(required, length(min = 1, max = MAX_REASON_CHARS))]
     pub(crate) reason: Option<String>,
 }
 
-/// The response to a resolve or release request, called `Transition` in `openapi.json`. `after` is
-/// `completed`, or `free` if the record was deleted.
-#[derive(Debug, Serialize, Deserialize)]
+/// The response to a resolve or release request. `after` is `free` if the record was deleted.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Transition")]
 pub(crate) struct StateChange {
+    #[schemars(extend("$ref" = "#/components/schemas/RecordId"))]
     pub(crate) id: String,
+    #[schemars(with = "RecordState")]
     pub(crate) before: String,
+    #[schemars(extend("enum" = ["completed", "free"]))]
     pub(crate) after: String,
 }
 
 /// The body of `POST /records/purge`. A record must match every filter that is set.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct PurgeRequest {
     pub(crate) route: Option<String>,
-    /// Codes such as `404` or classes such as `4xx`.
+    /// Codes such as `404` or classes such as `4xx`. Cancellations are deleted only if `410` is the
+    /// only entry.
     #[serde(default)]
     pub(crate) status: Vec<String>,
+    /// Only records that were completed by then.
     pub(crate) older_than: Option<Age>,
+    /// Only records whose request arrived after then.
     pub(crate) newer_than: Option<Age>,
     #[serde(default)]
     pub(crate) dry_run: bool,
+    #[schemars(length(min = 1, max = MAX_REASON_CHARS))]
     pub(crate) reason: Option<String>,
     pub(crate) cursor: Option<String>,
 }
@@ -259,8 +288,8 @@ impl PurgeRequest {
     }
 }
 
-/// The response to `POST /records/purge`. `cursor` is `None` once the whole store has been scanned.
-#[derive(Debug, Default, Serialize, Deserialize)]
+/// The response to `POST /records/purge`. `cursor` is null once the whole store has been scanned.
+#[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub(crate) struct PurgePage {
     pub(crate) scanned: usize,
     /// The number of records by route that were deleted, or that a dry run would delete.

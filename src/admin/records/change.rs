@@ -11,9 +11,7 @@ use oncegate_core::idempotency::{
     },
 };
 
-use crate::admin::api_types::{ReleaseRequest, ResolveRequest, SeenState};
-
-const MAX_REASON_CHARS: usize = 500;
+use crate::admin::api_types::{MAX_REASON_CHARS, ReleaseRequest, ResolveRequest, SeenState};
 
 /// The statuses that an operator can store for replay. A 1xx status is not a final response.
 const FINAL_STATUSES: Range<u16> = 200..600;
