@@ -7,9 +7,9 @@ pub(crate) mod doctor;
 mod error;
 mod fd_limit;
 mod reload;
+pub(crate) mod sample_probe;
 mod scrape_metrics;
 mod systemd;
-pub(crate) mod trial_probe;
 
 use std::{
     net::SocketAddr,

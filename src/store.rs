@@ -46,7 +46,7 @@ use self::{
         suspension::{SuspendReason, Suspensions},
         usage::{Usage, UsageEstimate},
     },
-    rows::RowCodec,
+    rows::RowConverter,
 };
 pub(crate) use self::{
     credentials::CredentialSource,
@@ -72,7 +72,7 @@ const MAX_READ_ATTEMPTS: usize = 4;
 pub struct Store {
     /// Empty while [`open_or_retry`] is still trying.
     backend: OnceLock<Box<dyn Backend>>,
-    rows: RowCodec,
+    rows: RowConverter,
     suspensions: Arc<Suspensions>,
     identity: IdentityWatch,
     usage: UsageEstimate,
@@ -96,7 +96,7 @@ impl Store {
     fn without_backend(settings: &Settings, budget: &MemoryBudget) -> Self {
         Self {
             backend: OnceLock::new(),
-            rows: RowCodec::new(settings, budget),
+            rows: RowConverter::new(settings, budget),
             suspensions: Arc::default(),
             identity: IdentityWatch::new(&settings.location),
             usage: UsageEstimate::default(),

@@ -10,7 +10,7 @@
 //! responsible for resending a request, and for all timeouts except `connect_timeout`.
 //!
 //! Two things keep requests from an address. Failed requests make the others *skip* it while there
-//! is an alternative (`skipping`). Only a health check can mark it *down*, which no protected
+//! is an alternative (`passive_health`). Only a health check can mark it *down*, which no protected
 //! request overrides (`health_check`).
 
 mod body;
@@ -25,9 +25,9 @@ mod http1;
 mod http2;
 mod last_address;
 mod local_ports;
+mod passive_health;
 mod permits;
 mod settings;
-mod skipping;
 mod socket;
 
 use std::{
@@ -84,7 +84,7 @@ pub enum Freshness {
 
 /// The kind of request a connection will carry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Purpose {
+pub enum ConnectionPurpose {
     /// A request that has claimed its idempotency key.
     Protected,
     /// A request without a claim and without `Upgrade`.
@@ -149,7 +149,7 @@ enum Reuse {
 
 #[derive(Clone, Copy, Debug)]
 struct Requirements {
-    purpose: Purpose,
+    purpose: ConnectionPurpose,
     started: Instant,
     reuse: Reuse,
 }
@@ -348,7 +348,7 @@ impl Upstream {
     pub async fn checkout(
         &self,
         freshness: Freshness,
-        purpose: Purpose,
+        purpose: ConnectionPurpose,
     ) -> Result<Connection, ConnectError> {
         self.checkout_at(
             &Destination::Any,
@@ -365,7 +365,7 @@ impl Upstream {
         &self,
         destination: &Destination,
         freshness: Freshness,
-        purpose: Purpose,
+        purpose: ConnectionPurpose,
         last_address: &LastAddress,
     ) -> Result<Connection, ConnectError> {
         // Most requests reuse a connection, and should not pay for a large future. The block drops
@@ -388,7 +388,7 @@ impl Upstream {
 
             // If the chosen address is skipped, this is a recovery test, which reuses nothing.
             if let Some(endpoint) = &chosen
-                && !endpoint.skipping.is_skipped()
+                && !endpoint.passive_health.is_skipped()
                 && let Some(idle) = endpoint.take_idle(requirements, requirements.started)
             {
                 self.set_unreachable(false);
@@ -490,7 +490,7 @@ impl Upstream {
             // Only a new connection shows whether a skipped address is reachable again.
             let mut requirements = requirements;
             let is_chosen = index == 0 && chosen.is_some();
-            let is_recovery_test = is_chosen && endpoint.skipping.is_skipped();
+            let is_recovery_test = is_chosen && endpoint.passive_health.is_skipped();
             if is_recovery_test {
                 requirements.reuse = Reuse::Forbidden;
             }
@@ -543,7 +543,7 @@ impl Upstream {
     pub async fn reconnect(
         &self,
         endpoint: &Arc<Endpoint>,
-        purpose: Purpose,
+        purpose: ConnectionPurpose,
     ) -> Result<Connection, ConnectError> {
         let requirements = Requirements {
             purpose,
@@ -582,7 +582,7 @@ impl Upstream {
         if has_failed {
             self.endpoints.record_failure(endpoint, Instant::now());
         } else {
-            endpoint.skipping.record_success();
+            endpoint.passive_health.record_success();
         }
     }
 }
@@ -604,8 +604,9 @@ fn time_for_attempt(
     next: Option<&Arc<Endpoint>>,
     time_left: Duration,
 ) -> Duration {
-    let has_fallback =
-        next.is_some_and(|next| !next.skipping.is_skipped() || endpoint.skipping.is_skipped());
+    let has_fallback = next.is_some_and(|next| {
+        !next.passive_health.is_skipped() || endpoint.passive_health.is_skipped()
+    });
     if has_fallback {
         time_left / 2
     } else {
@@ -624,13 +625,15 @@ fn record_reachability(
     address_count: usize,
 ) {
     let is_only_address = address_count == 1;
-    if is_only_address && !endpoint.skipping.is_skipped() {
+    if is_only_address && !endpoint.passive_health.is_skipped() {
         return;
     }
 
     match result {
-        Ok(_) => endpoint.skipping.record_reachable(),
-        Err(error) => endpoint.skipping.record_unreachable(error, Instant::now()),
+        Ok(_) => endpoint.passive_health.record_reachable(),
+        Err(error) => endpoint
+            .passive_health
+            .record_unreachable(error, Instant::now()),
     }
 }
 
@@ -648,7 +651,7 @@ fn is_gateway_error(response: &Response<UpstreamBody>) -> bool {
 pub(crate) async fn check_connectivity(settings: &Settings) -> Result<(), ConnectError> {
     let upstream = Upstream::new(settings.clone());
     let connection = upstream
-        .checkout(Freshness::New, Purpose::Unprotected)
+        .checkout(Freshness::New, ConnectionPurpose::Unprotected)
         .await?;
     drop(connection);
     Ok(())

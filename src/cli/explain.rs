@@ -15,7 +15,7 @@ use oncegate_core::idempotency::{
 
 use self::{explanation::Protected, request::ExplainRequest};
 use super::{Exit, blocking::block_on, config_lookup, derive_id, error::CliError, output};
-use crate::{app::trial_probe::TrialProbe, config::Settings};
+use crate::{app::sample_probe::SampleProbe, config::Settings};
 
 /// Show how oncegate would handle a request
 ///
@@ -118,7 +118,7 @@ fn send_probe(
     request: &ExplainRequest,
     protected: &Protected<'_>,
 ) -> Result<Exit, CliError> {
-    let probe = TrialProbe {
+    let probe = SampleProbe {
         route: protected.route,
         head: request.head(),
         body: &request.body,

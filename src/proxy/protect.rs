@@ -18,7 +18,7 @@ use std::{sync::Arc, time::Duration};
 use oncegate_core::{
     idempotency::{
         CancelHeader, Disposition, IdempotencyKey, Intent, Rejection, StoreFailure, StoredResponse,
-        protocol::acquire::Need,
+        protocol::acquire::UpstreamNeed,
     },
     routes::Route,
 };
@@ -136,8 +136,8 @@ async fn wait_to_identify(
     }
 
     let need = match context.cancel {
-        CancelHeader::Absent => Need::UpOrTrial,
-        CancelHeader::Valid | CancelHeader::Invalid => Need::Up,
+        CancelHeader::Absent => UpstreamNeed::UpOrTrial,
+        CancelHeader::Valid | CancelHeader::Invalid => UpstreamNeed::Up,
     };
     // The record cannot be read without the caller. That of a `request-hash` key lasts only for
     // `key.window`, so it could expire unnoticed during a wait.

@@ -24,7 +24,7 @@ use tokio::{sync::Notify, time::Instant};
 pub(crate) use self::{
     reservation::Reservation,
     responses::UnreadResponse,
-    shares::{LARGE_REQUEST_BYTES, Need, SMALL_RESPONSE_BYTES},
+    shares::{LARGE_REQUEST_BYTES, MemoryNeed, SMALL_RESPONSE_BYTES},
 };
 use self::{responses::WaitingResponses, shares::Shares, uploads::WaitingUploads};
 
@@ -447,7 +447,7 @@ mod tests {
     #[test]
     fn small_replays_exceed_the_limit_by_at_most_an_eighth() {
         const SMALL: usize = SMALL_RESPONSE_BYTES as usize;
-        let replay_of = |length: usize| Need::Replay {
+        let replay_of = |length: usize| MemoryNeed::Replay {
             body_length: length as u64,
             total_bytes: length,
         };
@@ -467,7 +467,7 @@ mod tests {
         }
         assert_eq!(budget.counters.used(), (64 + 64 / 8) * MIB as u64);
 
-        let response = Need::UpstreamResponse { body_length: SMALL };
+        let response = MemoryNeed::UpstreamResponse { body_length: SMALL };
         assert!(
             budget.reserve().cover(response),
             "an executed request must keep its response"

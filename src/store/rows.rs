@@ -35,7 +35,7 @@ use super::{
 };
 use crate::runtime::{
     blocking,
-    memory_budget::{MemoryBudget, Need, Reservation, with_guard},
+    memory_budget::{MemoryBudget, MemoryNeed, Reservation, with_guard},
 };
 
 /// The most second reads that run at once. This many saturate a connection, while each round trip
@@ -72,7 +72,7 @@ impl Contents {
     }
 }
 
-pub(super) struct RowCodec {
+pub(super) struct RowConverter {
     encoder: Arc<RecordEncoder>,
     budget: MemoryBudget,
     /// `store.timeout`, which limits the wait for `write_permits`.
@@ -83,7 +83,7 @@ pub(super) struct RowCodec {
     shared_reads: SharedReads,
 }
 
-impl RowCodec {
+impl RowConverter {
     pub(super) fn new(settings: &Settings, budget: &MemoryBudget) -> Self {
         Self {
             encoder: Arc::new(RecordEncoder::new(&settings.keys)),
@@ -355,7 +355,7 @@ fn attach_reservation(record: &mut Record, mut reservation: Reservation) -> Resu
 /// that a small body may exceed the budget slightly.
 fn reserve_for_body(reservation: &mut Reservation, length: usize) -> Result<(), StoreError> {
     // `total_bytes` is what is reserved. `body_length` decides whether the body counts as small.
-    let is_reserved = reservation.cover(Need::Replay {
+    let is_reserved = reservation.cover(MemoryNeed::Replay {
         body_length: length as u64,
         total_bytes: length,
     });

@@ -22,12 +22,12 @@ use http::HeaderValue;
 use tokio::sync::Notify;
 
 use super::{
-    ConnectError, ConnectionKind, HostPolicy, HttpVersion, Purpose, Requirements, Reuse, Settings,
-    Target,
+    ConnectError, ConnectionKind, ConnectionPurpose, HostPolicy, HttpVersion, Requirements, Reuse,
+    Settings, Target,
     connect::{self, Transport},
     http1::{Http1Checkout, Http1Connection, Uploads, pool::Pool},
     http2::{Http2Connection, Http2Pool},
-    skipping::SkipTracker,
+    passive_health::PassiveHealth,
 };
 use crate::tls;
 
@@ -54,7 +54,7 @@ pub struct Endpoint {
     /// Whether the upstream chose HTTP/1.1 when it was last offered both versions. It predicts the
     /// version of the next connection, but does not change what is offered.
     prefers_http1: AtomicBool,
-    pub(super) skipping: SkipTracker,
+    pub(super) passive_health: PassiveHealth,
     /// Brings the next health check forward.
     pub(super) check_requested: Notify,
 }
@@ -74,7 +74,7 @@ impl Endpoint {
         };
 
         let pool = Arc::new(Pool::new(target, address, settings.idle_reuse));
-        let skipping = SkipTracker::new(pool.address.to_string());
+        let passive_health = PassiveHealth::new(pool.address.to_string());
         Self {
             target: target.clone(),
             address,
@@ -85,15 +85,15 @@ impl Endpoint {
             http2_protected: Http2Pool::default(),
             http2_unprotected: Http2Pool::default(),
             prefers_http1: AtomicBool::new(false),
-            skipping,
+            passive_health,
             check_requested: Notify::new(),
         }
     }
 
-    fn http2_pool(&self, purpose: Purpose) -> &Http2Pool {
+    fn http2_pool(&self, purpose: ConnectionPurpose) -> &Http2Pool {
         match purpose {
-            Purpose::Protected => &self.http2_protected,
-            Purpose::Unprotected | Purpose::Upgrade => &self.http2_unprotected,
+            ConnectionPurpose::Protected => &self.http2_protected,
+            ConnectionPurpose::Unprotected | ConnectionPurpose::Upgrade => &self.http2_unprotected,
         }
     }
 
@@ -105,16 +105,16 @@ impl Endpoint {
         self.http != HttpVersion::Http2
     }
 
-    fn allows_http2(&self, purpose: Purpose) -> bool {
+    fn allows_http2(&self, purpose: ConnectionPurpose) -> bool {
         match self.http {
             HttpVersion::Http1 => false,
             HttpVersion::Http2 => true,
-            HttpVersion::Auto => self.is_encrypted() && purpose != Purpose::Upgrade,
+            HttpVersion::Auto => self.is_encrypted() && purpose != ConnectionPurpose::Upgrade,
         }
     }
 
     /// Returns whether a new connection will probably use HTTP/2.
-    fn expects_http2(&self, purpose: Purpose) -> bool {
+    fn expects_http2(&self, purpose: ConnectionPurpose) -> bool {
         match self.http {
             HttpVersion::Http1 => false,
             HttpVersion::Http2 => true,
@@ -183,7 +183,7 @@ impl Endpoint {
         &self,
         transport: Transport,
         uploads: &Arc<Uploads>,
-        purpose: Purpose,
+        purpose: ConnectionPurpose,
     ) -> Result<ConnectionKind, ConnectError> {
         let allows_http2 = self.allows_http2(purpose);
         let dialed = transport.secure(self, self.alpn_protocols(purpose)).await?;
@@ -211,7 +211,7 @@ impl Endpoint {
     }
 
     /// Returns the HTTP versions to offer in a TLS handshake, the preferred one first.
-    fn alpn_protocols(&self, purpose: Purpose) -> &'static [&'static [u8]] {
+    fn alpn_protocols(&self, purpose: ConnectionPurpose) -> &'static [&'static [u8]] {
         if !self.allows_http2(purpose) {
             &[tls::ALPN_H1]
         } else if self.allows_http1() {

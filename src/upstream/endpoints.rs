@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use tokio::{net::lookup_host, sync::watch};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{ConnectError, Endpoint, Settings, Target, skipping::SkipState};
+use super::{ConnectError, Endpoint, Settings, Target, passive_health::SkipState};
 
 /// The time between DNS lookups. The system resolver does not report the TTL of its answers.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
@@ -137,8 +137,8 @@ impl Endpoints {
                 continue;
             }
 
-            let may_try =
-                !endpoint.skipping.is_skipped() || endpoint.skipping.claim_recovery_test(now);
+            let may_try = !endpoint.passive_health.is_skipped()
+                || endpoint.passive_health.claim_recovery_test(now);
             if may_try {
                 return Some(Arc::clone(endpoint));
             }
@@ -172,7 +172,7 @@ impl Endpoints {
         candidates.sort_by_cached_key(|endpoint| {
             let is_first = first.is_some_and(|first| Arc::ptr_eq(first, endpoint));
             let rank = if is_first { 0 } else { 1 };
-            (rank, endpoint.skipping.current())
+            (rank, endpoint.passive_health.current())
         });
         Ok(candidates)
     }
@@ -195,7 +195,7 @@ impl Endpoints {
     /// all addresses share, or the requests themselves may cause them. Skipping more addresses
     /// would then not help.
     pub(super) fn record_failure(&self, endpoint: &Endpoint, now: Instant) {
-        let consecutive_failures = endpoint.skipping.record_failure();
+        let consecutive_failures = endpoint.passive_health.record_failure();
         if consecutive_failures < MAX_FAILURES {
             return;
         }
@@ -203,7 +203,7 @@ impl Endpoints {
         let _guard = self.table.failing_limit_lock.lock();
         let all = self.table.endpoints.load();
         let count = |state| {
-            let states = all.iter().map(|other| other.skipping.current());
+            let states = all.iter().map(|other| other.passive_health.current());
             states.filter(|other| *other == state).count()
         };
         let failing = count(SkipState::Failing);
@@ -213,7 +213,7 @@ impl Endpoints {
             return;
         }
 
-        let was_in_use = endpoint.skipping.begin_skip(SkipState::Failing, now);
+        let was_in_use = endpoint.passive_health.begin_skip(SkipState::Failing, now);
         if was_in_use {
             tracing::warn!(
                 address = %endpoint,
@@ -352,7 +352,7 @@ mod tests {
         let first = endpoints.take_turn(start, |_| true).unwrap();
 
         first
-            .skipping
+            .passive_health
             .record_unreachable(&ConnectError::ConnectTimeout, start);
         assert_eq!(turns(&endpoints, start, 6), "232323");
 
@@ -366,7 +366,7 @@ mod tests {
         // The delay doubles until it reaches its maximum of 30 seconds.
         assert_eq!(tested_at_seconds, [1, 2, 4, 8, 16, 32, 62, 92]);
 
-        first.skipping.record_reachable();
+        first.passive_health.record_reachable();
         assert_eq!(turns(&endpoints, start, 6).matches('1').count(), 2);
     }
 
@@ -386,7 +386,7 @@ mod tests {
 
         // Only consecutive failures count.
         fail(first, MAX_FAILURES - 1);
-        first.skipping.record_success();
+        first.passive_health.record_success();
         fail(first, MAX_FAILURES - 1);
         assert_eq!(turns(&endpoints, now, 5), "12345");
 
@@ -394,7 +394,7 @@ mod tests {
         for endpoint in all.iter() {
             fail(endpoint, MAX_FAILURES);
         }
-        first.skipping.record_reachable();
+        first.passive_health.record_reachable();
         assert_eq!(turns(&endpoints, now, 3), "345");
 
         // After a second, each of those two gets one recovery test.
@@ -402,16 +402,16 @@ mod tests {
         assert_eq!(turns(&endpoints, after_delay, 8), "12345345");
 
         // A response from the application makes the first address `Up` again.
-        first.skipping.record_success();
+        first.passive_health.record_success();
         assert_eq!(turns(&endpoints, now, 4), "1345");
 
         // Only three addresses remain reachable, so only one may be `Failing`. The second already
         // is, so the third stays up.
         fourth
-            .skipping
+            .passive_health
             .record_unreachable(&ConnectError::ConnectTimeout, now);
         fifth
-            .skipping
+            .passive_health
             .record_unreachable(&ConnectError::ConnectTimeout, now);
         fail(third, MAX_FAILURES);
         assert_eq!(turns(&endpoints, now, 2), "13");

@@ -32,7 +32,8 @@ use self::{
 };
 pub(super) use self::{connection::Http1Connection, uploads::Uploads};
 use super::{
-    ConnectionKind, IDLE_TIMEOUT, Purpose, RequestBody, SendError, SendState, UpstreamBody,
+    ConnectionKind, ConnectionPurpose, IDLE_TIMEOUT, RequestBody, SendError, SendState,
+    UpstreamBody,
     body::TrackedBody,
     headers::{self, framing, trailers::TrailerFilter},
 };
@@ -69,7 +70,7 @@ fn unsent_error(request: Box<Request<RequestBody>>, reason: impl Into<BoxError>)
 pub(super) struct Http1Checkout {
     connection: Http1Connection,
     pool: Weak<Pool>,
-    purpose: Purpose,
+    purpose: ConnectionPurpose,
     is_reused: bool,
     /// What [`Self::finish`] does with the connection. It starts as `Close`, and is set by
     /// [`Self::choose_after_response`] when the response head arrives.
@@ -77,7 +78,11 @@ pub(super) struct Http1Checkout {
 }
 
 impl Http1Checkout {
-    pub(super) fn new(connection: Http1Connection, pool: &Arc<Pool>, purpose: Purpose) -> Self {
+    pub(super) fn new(
+        connection: Http1Connection,
+        pool: &Arc<Pool>,
+        purpose: ConnectionPurpose,
+    ) -> Self {
         Self {
             connection,
             pool: Arc::downgrade(pool),
@@ -87,7 +92,11 @@ impl Http1Checkout {
         }
     }
 
-    pub(super) fn reused(connection: Http1Connection, pool: &Arc<Pool>, purpose: Purpose) -> Self {
+    pub(super) fn reused(
+        connection: Http1Connection,
+        pool: &Arc<Pool>,
+        purpose: ConnectionPurpose,
+    ) -> Self {
         Self {
             is_reused: true,
             ..Self::new(connection, pool, purpose)
@@ -270,7 +279,7 @@ impl Http1Checkout {
     /// only chance to get the body. Other uploads are cut off when the response ends.
     fn choose_after_early_response(&self, status: StatusCode) -> AfterResponse {
         let is_error = status.is_client_error() || status.is_server_error();
-        if self.purpose == Purpose::Protected && !is_error {
+        if self.purpose == ConnectionPurpose::Protected && !is_error {
             AfterResponse::FinishUpload
         } else {
             AfterResponse::Close

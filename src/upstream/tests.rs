@@ -81,7 +81,8 @@ impl TcpFixture {
 
     async fn connect(&self) -> (Connection, Peer<TcpStream>) {
         let (connection, peer) = tokio::join!(
-            self.upstream.checkout(Freshness::New, Purpose::Unprotected),
+            self.upstream
+                .checkout(Freshness::New, ConnectionPurpose::Unprotected),
             self.accept()
         );
         (connection.unwrap(), peer)
@@ -100,7 +101,7 @@ impl TcpFixture {
 
 async fn checkout_any(upstream: &Upstream) -> Result<Connection, ConnectError> {
     upstream
-        .checkout(Freshness::Any, Purpose::Unprotected)
+        .checkout(Freshness::Any, ConnectionPurpose::Unprotected)
         .await
 }
 
@@ -154,7 +155,8 @@ impl UnixFixture {
 
     async fn connect(&self) -> (Connection, Peer<UnixStream>) {
         let (connection, accepted) = tokio::join!(
-            self.upstream.checkout(Freshness::New, Purpose::Unprotected),
+            self.upstream
+                .checkout(Freshness::New, ConnectionPurpose::Unprotected),
             self.listener.accept()
         );
         let (stream, _address) = accepted.unwrap();
@@ -393,7 +395,7 @@ async fn reconnect_to_a_removed_socket_is_connect_error() {
 
     let reconnecting = fixture
         .upstream
-        .reconnect(connection.endpoint(), Purpose::Unprotected);
+        .reconnect(connection.endpoint(), ConnectionPurpose::Unprotected);
     let failure = reconnecting.await.unwrap_err();
 
     assert_connect_error(&failure, io::ErrorKind::NotFound);
@@ -406,7 +408,7 @@ async fn fill_backlog(upstream: &Upstream) -> (Vec<Connection>, ConnectError) {
     loop {
         assert!(queued.len() < 64, "the backlog never fills");
         match upstream
-            .checkout(Freshness::New, Purpose::Unprotected)
+            .checkout(Freshness::New, ConnectionPurpose::Unprotected)
             .await
         {
             Ok(connection) => queued.push(connection),
@@ -449,7 +451,7 @@ async fn full_unix_socket_backlog_is_retried() {
     settings.connect_timeout = TEST_TIMEOUT;
     let long_timeout = Upstream::new(settings);
     let (connection, accepted) = tokio::join!(
-        long_timeout.checkout(Freshness::New, Purpose::Unprotected),
+        long_timeout.checkout(Freshness::New, ConnectionPurpose::Unprotected),
         listener.accept()
     );
     accepted.unwrap();

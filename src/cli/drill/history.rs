@@ -28,7 +28,7 @@ pub(super) struct Write {
     /// The method and the canonical path, such as `POST /payments`.
     pub(super) endpoint: String,
     pub(super) fields: Fields,
-    pub(super) answer: Answer,
+    pub(super) answer: ObservedResponse,
     /// From when the relay had the request until it had the answer.
     pub(super) period: Range<Instant>,
 }
@@ -52,7 +52,7 @@ impl Write {
     }
 }
 
-pub(super) struct Answer {
+pub(super) struct ObservedResponse {
     /// The status code and `Idempotency-Status`, such as `201 executed`.
     pub(super) text: String,
     /// `None` if the answer is not a success.
@@ -78,7 +78,7 @@ pub(super) enum Success {
     NoRecord,
 }
 
-impl Answer {
+impl ObservedResponse {
     pub(super) fn of<B>(response: &Response<B>) -> Self {
         let status = response.status().as_u16();
         let mark = response.headers().get(STATUS_HEADER);
@@ -345,11 +345,11 @@ mod tests {
 
     use super::*;
 
-    fn answer(status: u16, mark: &str) -> Answer {
+    fn answer(status: u16, mark: &str) -> ObservedResponse {
         let response = Response::builder()
             .status(status)
             .header(STATUS_HEADER, mark);
-        Answer::of(&response.body(()).unwrap())
+        ObservedResponse::of(&response.body(()).unwrap())
     }
 
     #[test]

@@ -32,7 +32,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use super::{
     Args,
     fields::Fields,
-    history::{Answer, Fault, History, Success, Write},
+    history::{Fault, History, ObservedResponse, Success, Write},
 };
 use crate::{
     app::simulated,
@@ -187,8 +187,8 @@ impl Relay {
         let running = self.running.token();
         let started = Instant::now();
         let (answer, mut response) = match self.forward(request, address).await {
-            Ok(response) => (Answer::of(&response), response),
-            Err(error) => (Answer::missing(), bad_gateway(error)),
+            Ok(response) => (ObservedResponse::of(&response), response),
+            Err(error) => (ObservedResponse::missing(), bad_gateway(error)),
         };
         let substitute = self.record(Write {
             endpoint,

@@ -18,7 +18,7 @@ use crate::{
     BoxError,
     runtime::{
         blocking,
-        memory_budget::{MemoryBudget, Need, PartialUpload, Reservation},
+        memory_budget::{MemoryBudget, MemoryNeed, PartialUpload, Reservation},
     },
 };
 
@@ -276,7 +276,7 @@ impl<'a> RequestBuffer<'a> {
         // remains usable.
         let total_bytes = self.length + self.memory.cap_overhead(overhead);
 
-        let fits = self.reservation.cover(Need::Request {
+        let fits = self.reservation.cover(MemoryNeed::Request {
             body_length: self.length,
             total_bytes,
         });

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 use crate::{
     BoxError,
-    runtime::memory_budget::{MemoryBudget, Need, Reservation, SMALL_RESPONSE_BYTES},
+    runtime::memory_budget::{MemoryBudget, MemoryNeed, Reservation, SMALL_RESPONSE_BYTES},
     telemetry::log::with_sources,
 };
 
@@ -136,7 +136,7 @@ impl<B: http_body::Body<Data = Bytes, Error = BoxError> + Unpin> ResponseBuffer<
         if total_bytes as u64 > self.limit {
             return false;
         }
-        self.reservation.cover(Need::UpstreamResponse {
+        self.reservation.cover(MemoryNeed::UpstreamResponse {
             body_length: total_bytes,
         })
     }
@@ -159,7 +159,7 @@ impl<B: http_body::Body<Data = Bytes, Error = BoxError> + Unpin> ResponseBuffer<
 
         // The result is ignored, because a reservation of this size always succeeds.
         self.reservation
-            .cover(Need::UpstreamResponse { body_length: bytes });
+            .cover(MemoryNeed::UpstreamResponse { body_length: bytes });
     }
 
     /// Returns the bytes read so far, but withholds the last byte of a `Content-Length` body, which

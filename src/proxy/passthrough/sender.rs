@@ -13,7 +13,7 @@ use crate::{
     proxy::body,
     telemetry::{log::with_sources, metrics::UpstreamPhase},
     upstream::{
-        ConnectError, Connection, Destination, Endpoint, Freshness, LastAddress, Purpose,
+        ConnectError, Connection, ConnectionPurpose, Destination, Endpoint, Freshness, LastAddress,
         RequestBody, SendError, SendState, Upstream, UpstreamBody, UpstreamPermit,
     },
 };
@@ -111,9 +111,9 @@ impl Sender<'_> {
             Freshness::Recent
         };
         let purpose = if request.headers().contains_key(header::UPGRADE) {
-            Purpose::Upgrade
+            ConnectionPurpose::Upgrade
         } else {
-            Purpose::Unprotected
+            ConnectionPurpose::Unprotected
         };
         let connection = match self.checkout(freshness, purpose).await {
             Ok(connection) => self.attach_permit(connection),
@@ -149,7 +149,7 @@ impl Sender<'_> {
     async fn retry(
         &self,
         request: Box<Request<RequestBody>>,
-        purpose: Purpose,
+        purpose: ConnectionPurpose,
         first_state: SendState,
         first_endpoint: &Arc<Endpoint>,
     ) -> Result<Received, ForwardError> {
@@ -187,7 +187,7 @@ impl Sender<'_> {
     fn checkout(
         &self,
         freshness: Freshness,
-        purpose: Purpose,
+        purpose: ConnectionPurpose,
     ) -> impl Future<Output = Result<Connection, ConnectError>> {
         self.upstream
             .checkout_at(self.destination, freshness, purpose, self.last_address)

@@ -33,7 +33,7 @@ use tokio::{sync::oneshot, time::Instant};
 
 use self::{
     outcome::Classified,
-    recipient::{Answer, Recipient},
+    recipient::{ClientAnswer, Recipient},
     upstream_call::{BufferedRequest, CallEnd, StampText, UpstreamCall},
     upstream_result::{NotSent, UpstreamResult},
 };
@@ -118,7 +118,7 @@ pub(super) async fn execute(
     context.proxy.outcome_tasks.spawn(task);
 
     // The channel closes if the task panics. The guard then cleans up the record.
-    let Ok(Answer { result, timings }) = receiver.await else {
+    let Ok(ClientAnswer { result, timings }) = receiver.await else {
         return Err(ProxyError::NoResponse(NoAnswer {
             reason: UnknownReason::InternalError,
             cause: "the execution's task panicked",
@@ -231,7 +231,7 @@ impl Execution {
         mut guard: Box<ClaimGuard>,
         request: BufferedRequest,
         mut release_verification: Option<ReleaseVerification>,
-        sender: oneshot::Sender<Answer>,
+        sender: oneshot::Sender<ClientAnswer>,
     ) {
         let running = RunningGuard {
             _gauge: metrics::GaugeGuard::increment(&self.metrics().executing),

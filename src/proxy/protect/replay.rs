@@ -9,8 +9,8 @@ use std::time::Duration;
 use http::StatusCode;
 use oncegate_core::{
     idempotency::{
-        Overload, Rejection, StoredResponse, policy::AuthorizeRequest, protocol::acquire::Need,
-        record::response::BODY_HASH_HEADER,
+        Overload, Rejection, StoredResponse, policy::AuthorizeRequest,
+        protocol::acquire::UpstreamNeed, record::response::BODY_HASH_HEADER,
     },
     routes::Route,
 };
@@ -123,9 +123,9 @@ async fn authorize_when_up(
     let log = access.call_log();
 
     loop {
-        while !wait.access(upstream).meets(Need::Up) {
+        while !wait.access(upstream).meets(UpstreamNeed::Up) {
             wait = context
-                .wait_for_upstream(route, wait, Need::Up, Duration::MAX, access)
+                .wait_for_upstream(route, wait, UpstreamNeed::Up, Duration::MAX, access)
                 .await?;
         }
         let _permit = context.route_permit(route)?;

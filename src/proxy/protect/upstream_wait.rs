@@ -6,7 +6,7 @@ use std::{pin::pin, sync::Arc, time::Duration};
 
 use futures_util::FutureExt;
 use oncegate_core::{
-    idempotency::{Rejection, protocol::acquire::Need},
+    idempotency::{Rejection, protocol::acquire::UpstreamNeed},
     routes::Route,
 };
 use tokio::time::{Instant, timeout};
@@ -29,7 +29,7 @@ impl RequestContext {
         &self,
         route: &Route,
         before: WaitState,
-        need: Need,
+        need: UpstreamNeed,
         max_wait: Duration,
         access: &mut AccessLog,
     ) -> Result<WaitState, Rejection> {
@@ -70,7 +70,7 @@ impl RequestContext {
         availability: &Arc<Availability>,
         route: &Route,
         arrived: Instant,
-        need: Need,
+        need: UpstreamNeed,
         max_wait: Duration,
     ) -> Result<WaitState, Rejection> {
         let Self { proxy, config, .. } = self;

@@ -22,7 +22,7 @@ use crate::{
     proxy::body::{Body, SEND_BUFFER_BYTES, StreamingMemory},
     runtime::{
         blocking,
-        memory_budget::{MemoryBudget, Need, Reservation},
+        memory_budget::{MemoryBudget, MemoryNeed, Reservation},
     },
     telemetry::log::with_sources,
     upstream::{
@@ -152,7 +152,7 @@ fn reserve(
     total_bytes: usize,
 ) -> Result<Reservation, Overload> {
     let mut reservation = budget.reserve();
-    let has_memory = reservation.cover(Need::Replay {
+    let has_memory = reservation.cover(MemoryNeed::Replay {
         body_length,
         total_bytes,
     });

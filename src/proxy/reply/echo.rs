@@ -19,7 +19,7 @@ use oncegate_core::idempotency::{
 use super::content_coding;
 use crate::runtime::{
     blocking,
-    memory_budget::{MemoryBudget, Need},
+    memory_budget::{MemoryBudget, MemoryNeed},
 };
 
 /// Adapts `stored` to a retry whose field has the value `echo`, with the [hash](Echo::hash)
@@ -103,7 +103,7 @@ async fn replace(
 ) -> Result<Bytes, Rejection> {
     let length = content.len() - range.len() + value.len();
     let mut reservation = budget.reserve();
-    let has_memory = reservation.cover(Need::Replay {
+    let has_memory = reservation.cover(MemoryNeed::Replay {
         body_length: length as u64,
         total_bytes: length,
     });

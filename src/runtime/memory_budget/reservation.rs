@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::{
     Counters,
-    shares::{LARGE_REQUEST_BYTES, Need},
+    shares::{LARGE_REQUEST_BYTES, MemoryNeed},
     with_guard,
 };
 
@@ -53,8 +53,8 @@ impl Reservation {
     /// Grows the reservation to `need.total_bytes()`, and returns whether it could.
     ///
     /// A failure undoes nothing: `bytes` and `large_bytes` stay counted until the drop.
-    pub(crate) fn cover(&mut self, need: Need) -> bool {
-        if let Need::Request { body_length, .. } = need
+    pub(crate) fn cover(&mut self, need: MemoryNeed) -> bool {
+        if let MemoryNeed::Request { body_length, .. } = need
             && body_length as u64 > LARGE_REQUEST_BYTES
         {
             let fits_share = self.count_as_large_request(body_length as u64);

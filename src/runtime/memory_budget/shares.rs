@@ -12,7 +12,7 @@ pub(crate) const SMALL_RESPONSE_BYTES: u64 = 64 * KIB;
 
 /// What memory is needed for, with sizes in bytes. The body's length decides whether it is small.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Need {
+pub(crate) enum MemoryNeed {
     Request {
         body_length: usize,
         /// The memory for the body and the request's overhead.
@@ -28,7 +28,7 @@ pub(crate) enum Need {
     },
 }
 
-impl Need {
+impl MemoryNeed {
     pub(super) fn total_bytes(self) -> usize {
         match self {
             Self::Request { total_bytes, .. } | Self::Replay { total_bytes, .. } => total_bytes,
@@ -47,21 +47,27 @@ pub(super) struct Shares {
 impl Shares {
     /// Returns the limit that applies to `need` if shedding does not make room for it. Returns
     /// `None` unless its body is small.
-    pub(super) fn raised_limit(self, need: Need) -> Option<u64> {
+    pub(super) fn raised_limit(self, need: MemoryNeed) -> Option<u64> {
         let excess = match need {
             // Larger bodies that have filled the budget must not block small requests.
-            Need::Request { body_length, .. } if is_small_request(body_length) => self.limit / 16,
+            MemoryNeed::Request { body_length, .. } if is_small_request(body_length) => {
+                self.limit / 16
+            }
             // This is more than small requests get, so that an admitted request has room for its
             // replay. The minimum lets a very small budget still replay its responses.
-            Need::Replay { body_length, .. } if is_small_response(body_length) => {
+            MemoryNeed::Replay { body_length, .. } if is_small_response(body_length) => {
                 (self.limit / 8).max(MIB)
             }
             // This always fits. The request has executed, so discarding its response would leave
             // the client's retries with nothing to replay.
-            Need::UpstreamResponse { body_length } if is_small_response(body_length as u64) => {
+            MemoryNeed::UpstreamResponse { body_length }
+                if is_small_response(body_length as u64) =>
+            {
                 u64::MAX
             }
-            Need::Request { .. } | Need::Replay { .. } | Need::UpstreamResponse { .. } => {
+            MemoryNeed::Request { .. }
+            | MemoryNeed::Replay { .. }
+            | MemoryNeed::UpstreamResponse { .. } => {
                 return None;
             }
         };

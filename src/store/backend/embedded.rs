@@ -36,7 +36,7 @@ use self::{
     database::Database,
     error::FileError,
     tables::Load,
-    writer::{Command, Operation, Purpose, ReplyReceiver, WriteRequest, Writer},
+    writer::{Command, Operation, ReplyReceiver, WritePurpose, WriteRequest, Writer},
 };
 use super::{
     Backend, Change, Part, Row, RowPage, Selection, When, Written,
@@ -192,9 +192,9 @@ impl Backend for EmbeddedBackend {
             // The deadline precedes the timeout of `wait_for`, after which the result would be
             // `Indeterminate` instead of `Busy`.
             let deadline = Instant::now() + self.timeout * 3 / 4;
-            Purpose::Claim { deadline }
+            WritePurpose::Claim { deadline }
         } else {
-            Purpose::Other
+            WritePurpose::Other
         };
 
         let (reply_to, reply) = oneshot::channel();

@@ -5,8 +5,8 @@
 //! `retention - PTTL`, so leases depend only on the Redis clock. A new claim is a pipelined `SET NX
 //! PX`; other writes run a Lua script. An indeterminate write is never retried here.
 //!
-//! Throughout this backend, a key is a Redis key and a route is a [`router::Route`]. Futures on
-//! rare paths are boxed, so that they do not enlarge the future of every request.
+//! Throughout this backend, a key is a Redis key. Futures on rare paths are boxed, so that they do
+//! not enlarge the future of every request.
 
 mod conn;
 mod id_settings;
@@ -98,10 +98,10 @@ impl Backend for RedisBackend {
         let key = RecordKey::new(&self.router, id);
         match when {
             When::Matches(predicate) if change.kind.starts_execution() => {
-                self.start_execution(&key, key.route(), predicate, change)
+                self.start_execution(&key, key.sender(), predicate, change)
                     .await
             }
-            When::Matches(predicate) => self.update(&key, key.route(), predicate, change).await,
+            When::Matches(predicate) => self.update(&key, key.sender(), predicate, change).await,
             When::HasHead(head) => Box::pin(key.delete_unreadable(head)).await,
         }
     }
@@ -109,7 +109,7 @@ impl Backend for RedisBackend {
     async fn read(&self, id: &RecordId, part: Part<'_>) -> Result<Option<Row>, StoreError> {
         let key = RecordKey::new(&self.router, id);
         match part {
-            Part::Head => key.read(key.route(), HEAD_LEN).await,
+            Part::Head => key.read(key.sender(), HEAD_LEN).await,
             Part::Full(head) => key.read_full(head).await,
         }
     }

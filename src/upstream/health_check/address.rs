@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use http::StatusCode;
 use tokio::time::Instant;
 
-use super::request::{Answer, CheckResult, SLOW_AFTER};
+use super::request::{CheckAnswer, CheckResult, SLOW_AFTER};
 use crate::upstream::Endpoint;
 
 /// An address is not up until its first check has ended or turned out to be slow. From then on,
@@ -15,7 +15,7 @@ use crate::upstream::Endpoint;
 pub(super) struct Address {
     pub(super) endpoint: Arc<Endpoint>,
     is_marked_up: bool,
-    answer: Option<Answer>,
+    answer: Option<CheckAnswer>,
     is_slow: bool,
     /// Whether the check has ever got a 2xx, which shows that its path exists.
     has_passed: bool,
@@ -35,12 +35,12 @@ impl Address {
         }
     }
 
-    pub(super) fn is_up(&self, overruled: Option<&Answer>) -> bool {
+    pub(super) fn is_up(&self, overruled: Option<&CheckAnswer>) -> bool {
         self.is_marked_up || overruled.is_some_and(|answer| self.fails_with(answer))
     }
 
     /// Returns whether the address is marked down, and `answer` is its latest.
-    pub(super) fn fails_with(&self, answer: &Answer) -> bool {
+    pub(super) fn fails_with(&self, answer: &CheckAnswer) -> bool {
         !self.is_marked_up && self.answer.as_ref() == Some(answer)
     }
 
@@ -53,8 +53,8 @@ impl Address {
     /// Returns what an operator should see of the checks, if there has been one. A failure matters
     /// more than its delay.
     pub(super) fn result(&self) -> Option<CheckResult> {
-        let answer = if self.is_slow && self.answer.as_ref().is_none_or(Answer::is_success) {
-            Answer::Slow
+        let answer = if self.is_slow && self.answer.as_ref().is_none_or(CheckAnswer::is_success) {
+            CheckAnswer::Slow
         } else {
             self.answer.clone()?
         };
@@ -65,11 +65,11 @@ impl Address {
 
     /// Returns the answer that a trial could disprove. Where a check cannot even connect, a trial
     /// could not either.
-    pub(super) fn disputable_answer(&self) -> Option<&Answer> {
+    pub(super) fn disputable_answer(&self) -> Option<&CheckAnswer> {
         self.answer.as_ref().filter(|last| !last.is_unreachable())
     }
 
-    fn is_failure(&self, answer: &Answer) -> bool {
+    fn is_failure(&self, answer: &CheckAnswer) -> bool {
         match answer.status() {
             // A server that has not deployed the application yet answers 404 to everything.
             Some(StatusCode::NOT_FOUND) => self.has_passed,
@@ -87,11 +87,16 @@ impl Address {
     }
 
     /// Records what a check has got after running for `elapsed`.
-    pub(super) fn record(&mut self, answer: Answer, elapsed: Duration, overruled: Option<&Answer>) {
+    pub(super) fn record(
+        &mut self,
+        answer: CheckAnswer,
+        elapsed: Duration,
+        overruled: Option<&CheckAnswer>,
+    ) {
         self.is_slow = elapsed >= SLOW_AFTER && !answer.is_unreachable();
         self.has_passed |= answer.is_success();
 
-        if answer == Answer::Slow {
+        if answer == CheckAnswer::Slow {
             self.record_slow_check();
         } else if self.answer.as_ref() != Some(&answer) {
             self.log_change(&answer, overruled);
@@ -108,15 +113,15 @@ impl Address {
         match self.answer {
             None => self.is_marked_up = true,
             // This check has connected, so the address can have a trial.
-            Some(Answer::Unreachable(_)) => self.answer = Some(Answer::Slow),
-            Some(Answer::Status(_) | Answer::ConnectionLost | Answer::Slow) => {}
+            Some(CheckAnswer::Unreachable(_)) => self.answer = Some(CheckAnswer::Slow),
+            Some(CheckAnswer::Status(_) | CheckAnswer::ConnectionLost | CheckAnswer::Slow) => {}
         }
     }
 
-    fn log_change(&self, answer: &Answer, overruled: Option<&Answer>) {
+    fn log_change(&self, answer: &CheckAnswer, overruled: Option<&CheckAnswer>) {
         let address = &self.endpoint;
         let was_down = !self.is_up(overruled) && self.answer.is_some();
-        let was_passing = self.answer.as_ref().is_none_or(Answer::is_success);
+        let was_passing = self.answer.as_ref().is_none_or(CheckAnswer::is_success);
 
         if self.is_failure(answer) {
             if overruled == Some(answer) {
@@ -134,12 +139,12 @@ impl Address {
         }
     }
 
-    pub(super) fn log_down(&self, answer: &Answer) {
+    pub(super) fn log_down(&self, answer: &CheckAnswer) {
         let address = &self.endpoint;
         tracing::warn!(%address, health_check = %answer, "an upstream address is down");
     }
 
-    pub(super) fn log_overruled(&self, answer: &Answer) {
+    pub(super) fn log_overruled(&self, answer: &CheckAnswer) {
         tracing::warn!(
             address = %self.endpoint, health_check = %answer,
             "an upstream address is up, because a trial was executed although the health check \
@@ -153,13 +158,13 @@ mod tests {
     use super::*;
     use crate::upstream::{Target, tests::settings};
 
-    const REFUSED: Answer = Answer::Unreachable(String::new());
+    const REFUSED: CheckAnswer = CheckAnswer::Unreachable(String::new());
 
-    fn status(code: u16) -> Answer {
-        Answer::Status(code.try_into().unwrap())
+    fn status(code: u16) -> CheckAnswer {
+        CheckAnswer::Status(code.try_into().unwrap())
     }
 
-    fn after<const N: usize>(answers: [Answer; N]) -> Address {
+    fn after<const N: usize>(answers: [CheckAnswer; N]) -> Address {
         let target = Target::Unix("api".into());
         let endpoint = Endpoint::new(&target, None, &settings(target.clone()));
 
@@ -176,15 +181,15 @@ mod tests {
         assert!(!address.is_up(None));
 
         for (answer, is_up) in [
-            (Answer::Slow, true),
+            (CheckAnswer::Slow, true),
             (status(500), false),
-            (Answer::Slow, false),
+            (CheckAnswer::Slow, false),
             (status(404), true),
-            (Answer::Slow, true),
-            (Answer::ConnectionLost, false),
+            (CheckAnswer::Slow, true),
+            (CheckAnswer::ConnectionLost, false),
             (status(301), true),
             (REFUSED, false),
-            (Answer::Slow, false),
+            (CheckAnswer::Slow, false),
             (status(200), true),
             (status(404), false),
             (status(400), true),
@@ -211,7 +216,7 @@ mod tests {
 
         for (answer, elapsed, is_up, reported) in [
             (status(503), SLOW_AFTER, false, status(503)),
-            (status(200), SLOW_AFTER, true, Answer::Slow),
+            (status(200), SLOW_AFTER, true, CheckAnswer::Slow),
             (status(200), Duration::ZERO, true, status(200)),
         ] {
             address.record(answer, elapsed, None);
@@ -222,11 +227,11 @@ mod tests {
 
     #[test]
     fn trial_overrules_an_answer_until_a_later_one_differs() {
-        let mut address = after([status(500), Answer::Slow]);
+        let mut address = after([status(500), CheckAnswer::Slow]);
         assert_eq!(address.disputable_answer(), Some(&status(500)));
         let overruled = Some(&status(500));
 
-        for answer in [status(500), Answer::Slow, status(500)] {
+        for answer in [status(500), CheckAnswer::Slow, status(500)] {
             address.record(answer, Duration::ZERO, overruled);
             assert!(address.is_up(overruled));
         }
@@ -239,10 +244,10 @@ mod tests {
     fn check_that_hangs_after_a_restart_can_be_overruled() {
         assert_eq!(after([REFUSED]).disputable_answer(), None);
 
-        let mut address = after([REFUSED, Answer::Slow]);
+        let mut address = after([REFUSED, CheckAnswer::Slow]);
         let answer = address.disputable_answer().unwrap().clone();
         let overruled = Some(&answer);
-        address.record(Answer::Slow, SLOW_AFTER, overruled);
+        address.record(CheckAnswer::Slow, SLOW_AFTER, overruled);
         assert!(address.is_up(overruled));
 
         address.record(REFUSED, Duration::ZERO, overruled);

@@ -4,7 +4,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use oncegate_core::idempotency::protocol::acquire::Need;
+use oncegate_core::idempotency::protocol::acquire::UpstreamNeed;
 use parking_lot::Mutex;
 use tokio::{
     sync::Notify,
@@ -15,7 +15,7 @@ use super::{
     Trial, TrialResult, WaitState,
     address::Address,
     outage::Outage,
-    request::{Answer, CheckResult},
+    request::{CheckAnswer, CheckResult},
     wait::{Position, Queue},
 };
 use crate::upstream::{Endpoint, HealthUri, Settings};
@@ -37,7 +37,7 @@ struct State {
     addresses: Vec<Address>,
     /// The failing answer that a trial has disproved. It applies to every address, because one that
     /// gets it later would have no trial while the others are up.
-    overruled: Option<Answer>,
+    overruled: Option<CheckAnswer>,
     /// Rotates the addresses among waiters and trials.
     turn: usize,
     times_down: u64,
@@ -129,7 +129,7 @@ impl Availability {
     }
 
     /// Records what a check of `endpoint` has got after running for `elapsed`.
-    pub(super) fn record_check(&self, endpoint: &Endpoint, answer: Answer, elapsed: Duration) {
+    pub(super) fn record_check(&self, endpoint: &Endpoint, answer: CheckAnswer, elapsed: Duration) {
         self.update(|state| {
             let overruled = state.overruled.clone();
             let Some(address) = state.find(endpoint) else {
@@ -149,7 +149,7 @@ impl Availability {
     }
 
     /// Waits until a request that `arrived` then may go on. Dropping the future leaves the queue.
-    pub(crate) async fn wait(self: &Arc<Self>, arrived: Instant, need: Need) -> WaitState {
+    pub(crate) async fn wait(self: &Arc<Self>, arrived: Instant, need: UpstreamNeed) -> WaitState {
         let wakeup = Arc::new(Notify::new());
         let position = self.state.lock().queue.insert(arrived, need, &wakeup);
         let _queued = Queued {
@@ -263,13 +263,13 @@ impl State {
             .filter(|address| address.is_up(self.overruled.as_ref()))
     }
 
-    fn failing_with(&self, answer: &Answer) -> impl Iterator<Item = &Address> {
+    fn failing_with(&self, answer: &CheckAnswer) -> impl Iterator<Item = &Address> {
         self.addresses
             .iter()
             .filter(|address| address.fails_with(answer))
     }
 
-    fn overrule(&mut self, answer: &Answer) {
+    fn overrule(&mut self, answer: &CheckAnswer) {
         for address in self.failing_with(answer) {
             address.log_overruled(answer);
         }
@@ -351,7 +351,7 @@ mod tests {
             api
         }
 
-        fn check(&self, index: usize, answer: Answer) {
+        fn check(&self, index: usize, answer: CheckAnswer) {
             self.availability
                 .record_check(&self.endpoints[index], answer, Duration::ZERO);
         }
@@ -362,13 +362,15 @@ mod tests {
             let (availability, started) = (Arc::clone(&self.availability), self.started);
             tokio::spawn(async move {
                 let arrived = started + Duration::from_millis(arrived);
-                availability.wait(arrived, Need::Up).await;
+                availability.wait(arrived, UpstreamNeed::Up).await;
                 started.elapsed().as_millis()
             })
         }
 
         async fn trial(&self) -> Box<Trial> {
-            let waiting = self.availability.wait(Instant::now(), Need::UpOrTrial);
+            let waiting = self
+                .availability
+                .wait(Instant::now(), UpstreamNeed::UpOrTrial);
             waiting.await.take_trial().unwrap()
         }
 
@@ -387,8 +389,8 @@ mod tests {
         }
     }
 
-    fn status(code: u16) -> Answer {
-        Answer::Status(code.try_into().unwrap())
+    fn status(code: u16) -> CheckAnswer {
+        CheckAnswer::Status(code.try_into().unwrap())
     }
 
     #[tokio::test(start_paused = true)]
@@ -444,7 +446,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn trials_take_turns_at_intervals_that_double() {
         let api = Api::answering(&[503, 503, 503]);
-        api.check(1, Answer::Unreachable(String::new()));
+        api.check(1, CheckAnswer::Unreachable(String::new()));
 
         // An older request that cannot be a trial does not hold up the others.
         let takeover = api.waiter(0);
@@ -521,7 +523,7 @@ mod tests {
             api.check(0, status(code));
         }
         sleep(SECOND).await;
-        api.check(0, Answer::Slow);
+        api.check(0, CheckAnswer::Slow);
         assert_eq!(api.availability.up_in_turn().len(), 3);
         assert_eq!(api.availability.times_down(), 0);
 

@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::request::{Answer, Check, CheckResult, SLOW_AFTER};
+use super::request::{Check, CheckAnswer, CheckResult, SLOW_AFTER};
 use crate::upstream::{Endpoint, HealthUri, Upstream};
 
 /// The time from the end of one check of an address to the start of the next.
@@ -100,7 +100,7 @@ impl Upstream {
             return record(answer);
         }
 
-        record(Answer::Slow);
+        record(CheckAnswer::Slow);
         if let Ok(answer) = timeout_at(started + TIMEOUT, sending).await {
             record(answer);
         }
@@ -122,9 +122,11 @@ impl Upstream {
             {
                 Ok(Ok(check)) => timeout_at(deadline, check.send(uri))
                     .await
-                    .unwrap_or(Answer::Slow),
+                    .unwrap_or(CheckAnswer::Slow),
                 Ok(Err(answer)) => answer,
-                Err(_elapsed) => Answer::Unreachable(format!("no connection in {SLOW_AFTER:?}")),
+                Err(_elapsed) => {
+                    CheckAnswer::Unreachable(format!("no connection in {SLOW_AFTER:?}"))
+                }
             };
             CheckResult { endpoint, answer }
         };

@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 use http::StatusCode;
 use tokio::time::Instant;
 
-use super::{Availability, request::Answer};
+use super::{Availability, request::CheckAnswer};
 use crate::upstream::Endpoint;
 
 /// The bounds of the time between two trials, which doubles.
@@ -53,7 +53,7 @@ pub(crate) struct Trial {
     pub(super) availability: Arc<Availability>,
     pub(super) endpoint: Arc<Endpoint>,
     /// The check's answer when the trial began.
-    pub(super) answer: Answer,
+    pub(super) answer: CheckAnswer,
     /// The outage without and with this trial. An unused trial restores the first.
     pub(super) before: Outage,
     pub(super) after: Outage,

@@ -7,7 +7,7 @@ use http_body_util::{BodyExt, Limited};
 use tokio::time::timeout;
 
 use crate::upstream::{
-    ConnectError, Connection, Endpoint, HealthUri, Purpose, RequestBody, Settings,
+    ConnectError, Connection, ConnectionPurpose, Endpoint, HealthUri, RequestBody, Settings,
     connect::{self, Transport},
 };
 
@@ -21,7 +21,7 @@ const BODY_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// What a health check got. The text completes "the health check …".
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
-pub(crate) enum Answer {
+pub(crate) enum CheckAnswer {
     #[display("got status {}", _0.as_u16())]
     Status(StatusCode),
     /// No connection could be opened, for this reason.
@@ -33,7 +33,7 @@ pub(crate) enum Answer {
     Slow,
 }
 
-impl Answer {
+impl CheckAnswer {
     pub(crate) fn is_success(&self) -> bool {
         self.status().is_some_and(|status| status.is_success())
     }
@@ -68,7 +68,7 @@ impl Answer {
     }
 }
 
-impl From<ConnectError> for Answer {
+impl From<ConnectError> for CheckAnswer {
     fn from(error: ConnectError) -> Self {
         Self::Unreachable(error.to_string())
     }
@@ -79,7 +79,7 @@ impl From<ConnectError> for Answer {
 #[display("the health check of {endpoint} {answer}")]
 pub(crate) struct CheckResult {
     pub(super) endpoint: Arc<Endpoint>,
-    pub(crate) answer: Answer,
+    pub(crate) answer: CheckAnswer,
 }
 
 impl CheckResult {
@@ -111,7 +111,10 @@ pub(super) struct Check {
 impl Check {
     /// Connects to `endpoint` within `connect_timeout`. That does not include the TLS handshake,
     /// which can be slow on an API that is merely busy.
-    pub(super) async fn connect(endpoint: &Endpoint, settings: &Settings) -> Result<Self, Answer> {
+    pub(super) async fn connect(
+        endpoint: &Endpoint,
+        settings: &Settings,
+    ) -> Result<Self, CheckAnswer> {
         let mut endpoint = Endpoint::new(&endpoint.target, endpoint.address, settings);
         endpoint.host_override = None;
 
@@ -125,7 +128,7 @@ impl Check {
     }
 
     /// Requests `uri`. The caller applies a timeout.
-    pub(super) async fn send(self, uri: &HealthUri) -> Answer {
+    pub(super) async fn send(self, uri: &HealthUri) -> CheckAnswer {
         let Self {
             endpoint,
             transport,
@@ -133,24 +136,24 @@ impl Check {
 
         let request = match uri.request(&endpoint) {
             Ok(request) => request,
-            Err(error) => return Answer::Unreachable(error.to_string()),
+            Err(error) => return CheckAnswer::Unreachable(error.to_string()),
         };
 
         let uploads = Arc::default();
-        let handshake = endpoint.handshake(transport, &uploads, Purpose::Unprotected);
+        let handshake = endpoint.handshake(transport, &uploads, ConnectionPurpose::Unprotected);
         let connection = match handshake.await {
             Ok(inner) => Connection::opened(inner, &Arc::new(endpoint)),
             Err(error) => return error.into(),
         };
         let Ok(response) = connection.send(request).await else {
-            return Answer::ConnectionLost;
+            return CheckAnswer::ConnectionLost;
         };
 
         let status = response.status();
         let body = Limited::new(response.into_body(), MAX_BODY_BYTES);
         let _ = timeout(BODY_TIMEOUT, body.collect()).await;
 
-        Answer::Status(status)
+        CheckAnswer::Status(status)
     }
 }
 
@@ -187,8 +190,8 @@ mod tests {
 
         let all = answers.map(|(address, status)| CheckResult {
             endpoint: Endpoint::new(&target, address.parse().ok(), &settings).into(),
-            answer: status.map_or(Answer::Unreachable(String::new()), |status| {
-                Answer::Status(status.try_into().unwrap())
+            answer: status.map_or(CheckAnswer::Unreachable(String::new()), |status| {
+                CheckAnswer::Status(status.try_into().unwrap())
             }),
         });
         all.each_ref().map(|result| result.needs_attention(&all))

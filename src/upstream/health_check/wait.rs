@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
 
-use oncegate_core::idempotency::protocol::acquire::{Need, UpstreamAccess};
+use oncegate_core::idempotency::protocol::acquire::{UpstreamAccess, UpstreamNeed};
 use tokio::{sync::Notify, time::Instant};
 
 use super::Trial;
@@ -94,7 +94,7 @@ pub(super) struct Position {
 
 #[derive(Debug)]
 struct Waiter {
-    need: Need,
+    need: UpstreamNeed,
     /// When the request goes on, unless there is an outage then.
     resume_at: Instant,
     wakeup: Arc<Notify>,
@@ -104,7 +104,7 @@ impl Queue {
     pub(super) fn insert(
         &mut self,
         arrived: Instant,
-        need: Need,
+        need: UpstreamNeed,
         wakeup: &Arc<Notify>,
     ) -> Position {
         let serial = self.next_serial;

@@ -292,7 +292,7 @@ async fn new_checkout_bypasses_pool() {
 
     let connection = fixture
         .upstream
-        .checkout(Freshness::New, Purpose::Unprotected)
+        .checkout(Freshness::New, ConnectionPurpose::Unprotected)
         .await
         .unwrap();
     assert!(!connection.is_reused());
@@ -353,7 +353,7 @@ async fn no_address_is_tried_after_the_connect_timeout() {
     // This describes a checkout whose time is already used up. It must fail without even taking the
     // pooled connection.
     let requirements = Requirements {
-        purpose: Purpose::Unprotected,
+        purpose: ConnectionPurpose::Unprotected,
         started: Instant::now() - fixture.upstream.settings.connect_timeout,
         reuse: Reuse::Allowed {
             max_http2_idle: IDLE_TIMEOUT,

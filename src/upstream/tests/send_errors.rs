@@ -526,7 +526,7 @@ async fn response_that_arrives_while_first_write_is_blocked_is_rejected() {
     let checkout = Box::new(Http1Checkout::new(
         connection,
         &unused_pool,
-        Purpose::Unprotected,
+        ConnectionPurpose::Unprotected,
     ));
     let mut sending = Box::pin(checkout.send(Box::new(post("/pay", "body"))));
     assert!(

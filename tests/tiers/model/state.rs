@@ -4,7 +4,7 @@
 //! The types are minimal so that every reachable state can be explored. The driver converts them to
 //! the real types for each decision.
 
-use oncegate_core::idempotency::protocol::acquire::{Acquire, Need, UpstreamAccess};
+use oncegate_core::idempotency::protocol::acquire::{Acquire, UpstreamAccess, UpstreamNeed};
 
 /// A compact `ClaimToken`: `attempt * MAX_CLAIMS + claim_index`.
 pub(super) type Token = u8;
@@ -162,7 +162,7 @@ pub(super) enum RequestPhase {
     /// Waiting for the first request to finish (`in_flight = "wait"`).
     Waiting,
     /// Waiting without a claim, because the upstream is down.
-    WaitingForUpstream(Need),
+    WaitingForUpstream(UpstreamNeed),
     /// Holding a lease that was requested `age` ago. The request has not been sent.
     Claimed { age: Age },
     /// Waiting for the upstream. `timed_out` is set once the client has received a 504.

@@ -92,7 +92,7 @@ pub enum Step {
     /// that the record is read once more, and from then on `WaitRefused`.
     WaitForUpstream {
         /// What the request waits for.
-        need: Need,
+        need: UpstreamNeed,
         /// Report `Done` after this time at the latest.
         max_wait: Duration,
     },
@@ -141,7 +141,7 @@ pub enum UpstreamAccess {
 
 /// Which [`UpstreamAccess`] a step requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Need {
+pub enum UpstreamNeed {
     /// An address that is up. A request with an earlier attempt, or a cancellation, needs this.
     Up,
     /// An address that is up, or a trial. This is enough for a new operation.
@@ -150,10 +150,10 @@ pub enum Need {
 
 impl UpstreamAccess {
     /// Returns whether a step with this `need` can go ahead.
-    pub fn meets(self, need: Need) -> bool {
+    pub fn meets(self, need: UpstreamNeed) -> bool {
         match self {
             Self::Up | Self::Resumed => true,
-            Self::Trial => need == Need::UpOrTrial,
+            Self::Trial => need == UpstreamNeed::UpOrTrial,
             Self::Down => false,
         }
     }
@@ -238,7 +238,7 @@ impl Situation<'_> {
             .policy
             .probe()
             .is_some_and(|plan| plan.upstream.is_some());
-        has_lookup_service || self.upstream.meets(Need::Up)
+        has_lookup_service || self.upstream.meets(UpstreamNeed::Up)
     }
 
     /// Returns how long the request may wait without reading its record.
@@ -514,7 +514,7 @@ impl Acquire {
             return self.read(IfAbsent::InProgress);
         }
 
-        if self.must_wait(Need::UpOrTrial, situation) {
+        if self.must_wait(UpstreamNeed::UpOrTrial, situation) {
             return self.read(IfAbsent::WaitForUpstream);
         }
 
@@ -536,7 +536,7 @@ impl Acquire {
 
     /// Returns whether a claim would be useless, because the request could not be sent. A
     /// cancellation is never sent.
-    fn must_wait(&self, need: Need, situation: &Situation<'_>) -> bool {
+    fn must_wait(&self, need: UpstreamNeed, situation: &Situation<'_>) -> bool {
         self.intent == Intent::Execute && !situation.upstream.meets(need)
     }
 
@@ -630,7 +630,7 @@ impl Acquire {
         self.probes = 0;
 
         let step = Step::WaitForUpstream {
-            need: unknown.map_or(Need::UpOrTrial, |_| Need::Up),
+            need: unknown.map_or(UpstreamNeed::UpOrTrial, |_| UpstreamNeed::Up),
             max_wait: situation.max_wait(),
         };
         let unknown_since = unknown.map(|record| record.started_at);
@@ -676,7 +676,7 @@ impl Acquire {
         previous: Box<Record>,
         situation: &Situation<'_>,
     ) -> Step {
-        if self.must_wait(Need::Up, situation) {
+        if self.must_wait(UpstreamNeed::Up, situation) {
             return self.wait_for_upstream(Some(&previous), situation);
         }
 

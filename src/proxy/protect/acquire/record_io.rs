@@ -6,7 +6,7 @@ use std::{mem, time::Duration};
 use oncegate_core::idempotency::{
     Expect, Intent, Overload, Record, RecordId, Rejection, StoreFailure, StoredResponse,
     SwapResult, UnknownReason, Write,
-    protocol::acquire::{Event, Need, ProbeOutcome},
+    protocol::acquire::{Event, ProbeOutcome, UpstreamNeed},
     record::{FirstAttempt, Resolver},
 };
 use tokio::time::Instant;
@@ -332,7 +332,7 @@ impl<'a> RecordIo<'a> {
     pub(super) async fn wait_for_upstream(
         &mut self,
         wait: &mut WaitState,
-        need: Need,
+        need: UpstreamNeed,
         max_wait: Duration,
         access: &mut AccessLog,
     ) -> Result<Event, Rejection> {

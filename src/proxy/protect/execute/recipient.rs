@@ -1,6 +1,6 @@
 //! Sends the result of an execution from its task to the client's request.
 //!
-//! The client normally gets its [`Answer`] after the task has tried to store the outcome. It gets
+//! The client normally gets its [`ClientAnswer`] after an attempt to store the outcome. It gets
 //! an *early* answer in two cases:
 //!
 //! - The upstream has not responded within `response_timeout`. The client gets a 504.
@@ -31,14 +31,14 @@ use crate::{
     telemetry::metrics,
 };
 
-pub(super) struct Answer {
+pub(super) struct ClientAnswer {
     pub(super) result: Result<Executed, ProxyError>,
     pub(super) timings: Timings,
 }
 
 /// The client of an execution, by what it has been sent so far.
 pub(super) enum Recipient {
-    Waiting(oneshot::Sender<Answer>),
+    Waiting(oneshot::Sender<ClientAnswer>),
     /// An early answer has been sent: a 504, or the start of a slow response.
     Answered,
     /// Only the tail of a slow response is missing. `recording` changes `Answered` to this when it
@@ -71,7 +71,7 @@ impl Recipient {
             upstream: upstream_time,
             ..Timings::default()
         };
-        let _ = sender.send(Answer { result, timings });
+        let _ = sender.send(ClientAnswer { result, timings });
     }
 
     fn sent_bytes(&self) -> usize {
@@ -103,7 +103,7 @@ impl Execution {
         // A failed send is ignored. It means that no client is waiting for the value any more.
         match recipient {
             Recipient::Waiting(sender) => {
-                let _ = sender.send(Answer { result, timings });
+                let _ = sender.send(ClientAnswer { result, timings });
             }
             Recipient::AwaitingTail { tail_sender, .. } => {
                 // The early head said `Idempotency-Status: executed`, so a fully buffered response

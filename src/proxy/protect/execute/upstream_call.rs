@@ -33,7 +33,7 @@ use crate::{
     runtime::shutdown::{Phase, Shutdown},
     telemetry::{log::with_sources, metrics::UpstreamPhase, otlp::UpstreamSpan},
     upstream::{
-        Connection, Destination, Freshness, LastAddress, Purpose, RequestBody, SendError,
+        Connection, ConnectionPurpose, Destination, Freshness, LastAddress, RequestBody, SendError,
         SendState, UpstreamBody, UpstreamPermit, WriteProgress,
         headers::{self, RequestKind},
     },
@@ -145,7 +145,7 @@ impl UpstreamCall<'_> {
         let checkout = tokio::select! {
             biased;
             checkout = upstream.checkout_at(
-                &self.destination, freshness, Purpose::Protected, self.last_address,
+                &self.destination, freshness, ConnectionPurpose::Protected, self.last_address,
             ) => checkout,
             // Nothing has been sent, so stopping now releases the key instead of leaving an unknown
             // outcome.
@@ -649,7 +649,7 @@ mod tests {
         let mut call = call(&fixture, &guard, Vec::new());
 
         let upstream = &fixture.context.config.upstream;
-        let checkout = upstream.checkout(Freshness::New, Purpose::Protected);
+        let checkout = upstream.checkout(Freshness::New, ConnectionPurpose::Protected);
         let connection = checkout.await.unwrap();
         let request = call.build_request().unwrap();
 

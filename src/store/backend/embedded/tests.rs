@@ -263,11 +263,11 @@ impl QueuedWrites {
     /// Queues a claim of an absent record, or any other write as owner 1.
     fn push(&mut self, number: u64, write: Write) -> ReplyReceiver<Written> {
         let mut expect = Expect::HeldBy(token(1));
-        let mut purpose = Purpose::Other;
+        let mut purpose = WritePurpose::Other;
         if let Write::Claim(_) = write {
             expect = Expect::Absent;
             let deadline = Instant::now() + self.max_claim_delay;
-            purpose = Purpose::Claim { deadline };
+            purpose = WritePurpose::Claim { deadline };
         }
 
         let id = record_id(number);

@@ -56,7 +56,7 @@ pub(super) type ReplyReceiver<T> = oneshot::Receiver<Result<T, StoreError>>;
 /// Whether a write starts an execution. Only such a write is refused for lack of time or space, so
 /// that running executions can still store their outcomes.
 #[derive(Clone, Copy)]
-pub(super) enum Purpose {
+pub(super) enum WritePurpose {
     /// A claim or takeover. It is refused if it is still queued at its `deadline`, which is shortly
     /// before its caller times out. The caller thus learns that it was not written.
     Claim {
@@ -79,7 +79,7 @@ pub(super) struct WriteRequest {
     /// The encoded record, or `None` to delete the row.
     row: Option<Bytes>,
     tombstone: Option<ClaimToken>,
-    purpose: Purpose,
+    purpose: WritePurpose,
     reply_to: ReplySender<Written>,
 }
 
@@ -88,7 +88,7 @@ impl WriteRequest {
         id: &RecordId,
         when: When<'_>,
         change: &Change<'_>,
-        purpose: Purpose,
+        purpose: WritePurpose,
         reply_to: ReplySender<Written>,
     ) -> Self {
         let owned_when = match when {
@@ -324,7 +324,7 @@ impl Writer {
     fn stage_write(&mut self, request: WriteRequest, batch: &mut Batch) {
         // A claim whose caller has gone would only expire into an unknown outcome. Other writes are
         // still useful.
-        if let Purpose::Claim { .. } = request.purpose
+        if let WritePurpose::Claim { .. } = request.purpose
             && request.reply_to.is_closed()
         {
             return;
@@ -364,7 +364,7 @@ impl Writer {
             .evaluate(&request.id, current, &self.tombstones);
         match written {
             Written::Created | Written::Changed => {
-                if let Purpose::Claim { deadline } = request.purpose {
+                if let WritePurpose::Claim { deadline } = request.purpose {
                     self.admit_claim(deadline)?;
                 }
             }

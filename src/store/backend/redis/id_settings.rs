@@ -32,7 +32,7 @@ impl Router {
         new: &[u8],
     ) -> Result<Option<Bytes>, StoreError> {
         let key = self.settings_key();
-        let swapped = scripts::swap(self.route(&key), &key, expected, new, Expiry::Never).await?;
+        let swapped = scripts::swap(self.sender(&key), &key, expected, new, Expiry::Never).await?;
         let stored: Option<Vec<u8>> = swapped.stored;
 
         let is_marked = Identity::of(Some(new)).is_some_and(|identity| identity.moved.is_some());
@@ -45,7 +45,7 @@ impl Router {
     async fn copy_mark(&self, settings: &[u8]) -> Result<(), StoreError> {
         let writes = self.partitions.iter().map(|partition| async move {
             let key = partition.key(COPY);
-            scripts::allow_oom(self.route(&key), "SET", &key, settings).await
+            scripts::allow_oom(self.sender(&key), "SET", &key, settings).await
         });
 
         try_join_all(writes).await.map(drop).map_err(|error| {
@@ -103,7 +103,7 @@ impl Router {
         let settings = self.read_settings().await?;
         if Identity::of(settings.as_deref()).is_some_and(|identity| identity.moved.is_none()) {
             let key = partition.key(COPY);
-            scripts::swap::<()>(self.route(&key), &key, Some(&copy), b"", Expiry::Never).await?;
+            scripts::swap::<()>(self.sender(&key), &key, Some(&copy), b"", Expiry::Never).await?;
         }
         Ok(())
     }
@@ -114,7 +114,7 @@ impl Router {
     }
 
     async fn get(&self, key: &str) -> Result<Option<Bytes>, StoreError> {
-        let value: Option<Vec<u8>> = self.route(key).command(Cmd::get(key)).await?;
+        let value: Option<Vec<u8>> = self.sender(key).command(Cmd::get(key)).await?;
         Ok(value.map(Bytes::from))
     }
 

@@ -34,7 +34,7 @@ use tokio::time::Instant;
 use super::{
     partition::{PARTITIONS, Partition},
     record::RecordKey,
-    router::{Purpose, Route, Router},
+    router::{CommandPurpose, CommandSender, Router},
     scripts,
 };
 use crate::store::{StoreError, backend::Row};
@@ -77,11 +77,11 @@ impl Index {
         }
     }
 
-    fn route<'a>(&'a self, partition: &'a Partition) -> Route<'a> {
+    fn sender<'a>(&'a self, partition: &'a Partition) -> CommandSender<'a> {
         // The index is only advisory, so a denied command must not delay claims.
-        Route {
-            purpose: Purpose::Listing,
-            ..self.router.route(&partition.prefix)
+        CommandSender {
+            purpose: CommandPurpose::Listing,
+            ..self.router.sender(&partition.prefix)
         }
     }
 
@@ -140,12 +140,12 @@ impl Index {
     /// it. This takes a round trip of its own, but is rare.
     pub(super) async fn add(&self, key: &RecordKey<'_>) {
         // The timeout is short, because a request is waiting and its lease is running.
-        let route = Route {
+        let sender = CommandSender {
             deadline: Instant::now() + self.router.settings.timeout / 4,
-            ..self.route(key.partition)
+            ..self.sender(key.partition)
         };
 
-        let added = add_member(route, key.partition, &key.id).await;
+        let added = add_member(sender, key.partition, &key.id).await;
         if added.is_err() {
             self.has_missed_claim.store(true, Relaxed);
         }
@@ -180,19 +180,19 @@ impl Index {
             command.arg(&partition.index_key);
         }
 
-        // One server has all partitions here, so the route to any of them will do.
-        self.route(&partitions[0]).command(command).await.ok()
+        // One server has all partitions here, so the sender for any of them will do.
+        self.sender(&partitions[0]).command(command).await.ok()
     }
 }
 
 async fn add_member(
-    route: Route<'_>,
+    sender: CommandSender<'_>,
     partition: &Partition,
     id: &RecordId,
 ) -> Result<(), StoreError> {
     let score = 0;
     let member = Member::random(id);
-    scripts::allow_oom(route, "ZADD", &partition.index_key, (score, member)).await
+    scripts::allow_oom(sender, "ZADD", &partition.index_key, (score, member)).await
 }
 
 /// A record ID and the end of a claim's token, in hex.

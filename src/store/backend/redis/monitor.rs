@@ -39,7 +39,7 @@ use self::{capacity::Capacity, migration::Migrations, poll::PrimaryState};
 use super::{
     conn::{errors, with_deadline},
     partition::{PARTITIONS, Partition},
-    router::{Primary, Route, Router},
+    router::{CommandSender, Primary, Router},
 };
 use crate::store::{Health, StoreError, checks::suspension::SuspendReason};
 
@@ -239,10 +239,14 @@ impl Monitor {
 
     /// Returns a way to send commands to `partition` that fails if the partition is no longer
     /// served through `connection`.
-    fn route_on<'a>(&'a self, partition: &'a Partition, connection: ConnectionId) -> Route<'a> {
-        Route {
+    fn sender_on<'a>(
+        &'a self,
+        partition: &'a Partition,
+        connection: ConnectionId,
+    ) -> CommandSender<'a> {
+        CommandSender {
             required_connection: Some(connection),
-            ..self.router.route(&partition.prefix)
+            ..self.router.sender(&partition.prefix)
         }
     }
 

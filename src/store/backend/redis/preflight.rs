@@ -9,7 +9,7 @@ mod settings;
 
 use redis::{ErrorKind, RedisError, cmd};
 
-use self::acl::{Need, setuser_hint};
+use self::acl::{RequiredFor, setuser_hint};
 pub(super) use self::settings::{check_primary_info, check_replica_info, eviction_policy};
 use super::{
     conn::{NodeConnections, connect::ConnectOptions, errors},
@@ -41,7 +41,8 @@ pub(super) async fn check_commands(
     options: &ConnectOptions,
 ) -> Result<Option<String>, NodeError> {
     // Requests work without the permissions that only serve to index and list records.
-    let permissions = acl::required(options).filter(|permission| permission.need != Need::Listing);
+    let permissions =
+        acl::required(options).filter(|permission| permission.required_for != RequiredFor::Listing);
     let tested = acl::test(&mut conns.connection(), options, permissions).await;
     let result = tested.map_err(|error| classify_error(&error, options))?;
     if let Some(denial) = result.denied.first() {

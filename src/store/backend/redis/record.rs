@@ -14,7 +14,7 @@ use redis::{Cmd, Pipeline, Value, pipe};
 use super::{
     conn::{NodeConnections, Size, errors},
     partition::Partition,
-    router::{Route, Router},
+    router::{CommandSender, Router},
 };
 use crate::store::{
     StoreError,
@@ -50,9 +50,9 @@ impl<'a> RecordKey<'a> {
         }
     }
 
-    /// Returns a route to the record, with a new `store.timeout`.
-    pub(super) fn route(&self) -> Route<'a> {
-        self.router.route(&self.partition.prefix)
+    /// Returns a sender for the record, with a new `store.timeout`.
+    pub(super) fn sender(&self) -> CommandSender<'a> {
+        self.router.sender(&self.partition.prefix)
     }
 
     /// Reads up to `max_len` bytes of the record, and the time since its last write, which is
@@ -63,7 +63,7 @@ impl<'a> RecordKey<'a> {
     /// condition Redis evaluates again.
     pub(crate) async fn read(
         &self,
-        route: Route<'_>,
+        sender: CommandSender<'_>,
         max_len: usize,
     ) -> Result<Option<Row>, StoreError> {
         let mut commands = pipe();
@@ -72,7 +72,7 @@ impl<'a> RecordKey<'a> {
             .pttl(&self.name)
             .strlen(&self.name);
 
-        let (head, pttl, strlen): (Vec<u8>, i64, usize) = match route.query(&commands).await {
+        let (head, pttl, strlen): (Vec<u8>, i64, usize) = match sender.query(&commands).await {
             Ok(replies) => replies,
             // Redis replied `WRONGTYPE`, so the key holds something other than a string. That is an
             // unreadable row, and not an absent one.
@@ -119,12 +119,12 @@ impl<'a> RecordKey<'a> {
                 .getrange(&self.name, 0, summary.len().cast_signed() - 1)
                 .strlen(&self.name);
 
-            let route = Route {
+            let sender = CommandSender {
                 size: Size::Large,
-                ..self.route()
+                ..self.sender()
             };
             let (chunk, new_summary, length): (Vec<u8>, Vec<u8>, usize) =
-                route.query(&commands).await?;
+                sender.query(&commands).await?;
 
             let has_changed = new_summary != summary || length != head.length || chunk.is_empty();
             if has_changed {
@@ -193,7 +193,7 @@ impl<'a> RecordKey<'a> {
             (Value::Nil, Value::BulkString(head), Value::Int(pttl)) if !head.is_empty() => {
                 // If `GETRANGE` returned as much as was asked for, the record may be longer.
                 let length = match head.len() {
-                    HEAD_LEN => Box::pin(self.route().command(Cmd::strlen(&self.name))).await,
+                    HEAD_LEN => Box::pin(self.sender().command(Cmd::strlen(&self.name))).await,
                     whole => Ok(whole),
                 };
                 let head = std::mem::take(head);
@@ -201,7 +201,7 @@ impl<'a> RecordKey<'a> {
             }
             // The key existed, but it was deleted after the `SET`, or its value is empty or could
             // not be read. A separate read tells which.
-            (Value::Nil, ..) => Box::pin(self.read(self.route(), HEAD_LEN)).await,
+            (Value::Nil, ..) => Box::pin(self.read(self.sender(), HEAD_LEN)).await,
             _ => Err(errors::unexpected_reply()),
         };
 

@@ -2,7 +2,7 @@
 
 pub(super) mod cluster;
 pub(super) mod discovery;
-mod route;
+mod sender;
 pub(super) mod sentinel;
 pub(super) mod slots;
 pub(super) mod supervisor;
@@ -15,10 +15,10 @@ use redis::{cmd, pipe};
 use sha2::{Digest, Sha256};
 use tokio::{runtime::Handle, time::Instant};
 
-pub(super) use self::route::{Purpose, Replies, Route};
+pub(super) use self::sender::{CommandPurpose, CommandSender, Replies};
 use self::{
     cluster::Cluster,
-    route::Destination,
+    sender::Destination,
     sentinel::Sentinels,
     supervisor::{SupervisedNode, Target},
 };
@@ -130,25 +130,25 @@ impl Router {
         &self.partitions[Partition::number_of(id)]
     }
 
-    /// Returns a route to the primary that serves `key`. It also works for the other keys of the
+    /// Returns a sender for the primary that serves `key`. It also works for the other keys of the
     /// same partition, because they share a cluster slot.
-    pub(super) fn route<'a>(&'a self, key: &'a str) -> Route<'a> {
-        self.route_to(Destination::Key(key))
+    pub(super) fn sender<'a>(&'a self, key: &'a str) -> CommandSender<'a> {
+        self.sender_to(Destination::Key(key))
     }
 
-    /// Returns a route for commands that concern one server. It follows no redirects.
-    pub(super) fn route_to_node<'a>(&'a self, node: &'a Arc<SupervisedNode>) -> Route<'a> {
-        self.route_to(Destination::Node(node))
+    /// Returns a sender for commands that concern one server. It follows no redirects.
+    pub(super) fn sender_to_node<'a>(&'a self, node: &'a Arc<SupervisedNode>) -> CommandSender<'a> {
+        self.sender_to(Destination::Node(node))
     }
 
-    /// Returns a route with the defaults for an ordinary command. Its timeout starts now.
-    fn route_to<'a>(&'a self, destination: Destination<'a>) -> Route<'a> {
+    /// Returns a sender with the defaults for an ordinary command. Its timeout starts now.
+    fn sender_to<'a>(&'a self, destination: Destination<'a>) -> CommandSender<'a> {
         let deadline = Instant::now() + self.settings.timeout;
-        Route {
+        CommandSender {
             router: self,
             destination,
             deadline,
-            purpose: Purpose::Other,
+            purpose: CommandPurpose::Other,
             size: Size::Small,
             required_connection: None,
         }
@@ -205,12 +205,12 @@ impl Router {
     async fn ping_node(&self, node: &Arc<SupervisedNode>, size: Size) -> Result<(), StoreError> {
         // The ping is treated like a claim, so it fails whenever the node could not take one, for
         // example because replicas are missing.
-        let route = Route {
-            purpose: Purpose::Claim,
+        let sender = CommandSender {
+            purpose: CommandPurpose::Claim,
             size,
-            ..self.route_to_node(node)
+            ..self.sender_to_node(node)
         };
-        let replies = route.send(pipe().ping()).await?;
+        let replies = sender.send(pipe().ping()).await?;
 
         // A `PING` does not test writes, but the preflight checks do.
         match replies.conns.write_error() {
@@ -240,11 +240,11 @@ impl Router {
         scan.arg("MATCH").arg(pattern);
         scan.arg("COUNT").arg(count);
 
-        let route = Route {
-            purpose: Purpose::Listing,
-            ..self.route_to_node(&primary.node)
+        let sender = CommandSender {
+            purpose: CommandPurpose::Listing,
+            ..self.sender_to_node(&primary.node)
         };
-        let (cursor, keys) = route.command(scan).await?;
+        let (cursor, keys) = sender.command(scan).await?;
 
         // The cursor 0 means that this primary is done. It also starts the scan of the next one.
         let mut next = ScanPosition { cursor, ..position };

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::{
     record::RecordKey,
-    router::{Purpose, Route, Router},
+    router::{CommandPurpose, CommandSender, Router},
 };
 use crate::store::{
     StoreError,
@@ -124,9 +124,9 @@ pub(super) async fn read_summaries(
 
 async fn read_summary(router: &Router, id: &RecordId) -> Result<Option<Row>, StoreError> {
     let key = RecordKey::new(router, id);
-    let route = Route {
-        purpose: Purpose::Listing,
-        ..key.route()
+    let sender = CommandSender {
+        purpose: CommandPurpose::Listing,
+        ..key.sender()
     };
-    key.read(route, codec::SUMMARY_LEN).await
+    key.read(sender, codec::SUMMARY_LEN).await
 }

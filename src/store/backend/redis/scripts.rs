@@ -13,7 +13,7 @@ use redis::{Cmd, FromRedisValue, Pipeline, ToRedisArgs};
 
 use super::{
     conn::NodeConnections,
-    router::{Replies, Route},
+    router::{CommandSender, Replies},
 };
 use crate::store::{StoreError, error::RefusalKind};
 
@@ -42,11 +42,11 @@ impl Script {
     /// Runs the script on `key`. The result has one value.
     pub(super) async fn run(
         &self,
-        route: Route<'_>,
+        sender: CommandSender<'_>,
         key: &str,
         arguments: &impl ToRedisArgs,
     ) -> Result<Replies, StoreError> {
-        match route
+        match sender
             .send(&call("EVALSHA", &self.hash, key, arguments))
             .await
         {
@@ -55,7 +55,7 @@ impl Script {
         }
 
         Box::pin(
-            route
+            sender
                 .renewed()
                 .send(&call("EVAL", self.text, key, arguments)),
         )
@@ -81,12 +81,12 @@ fn call(name: &str, script: &str, key: &str, arguments: &impl ToRedisArgs) -> Pi
 /// Runs the command `name` on `key`, even if Redis is out of memory (OOM). Redis then rejects plain
 /// writes, but not those of a script with the flag `allow-oom`.
 pub(super) async fn allow_oom(
-    route: Route<'_>,
+    sender: CommandSender<'_>,
     name: &str,
     key: &str,
     arguments: impl ToRedisArgs,
 ) -> Result<(), StoreError> {
-    ALLOW_OOM.run(route, key, &(name, arguments)).await?;
+    ALLOW_OOM.run(sender, key, &(name, arguments)).await?;
     Ok(())
 }
 
@@ -106,7 +106,7 @@ pub(super) struct Swapped<T> {
 /// Replaces the value of `key` with `new` if it is `expected`, even if Redis is full. If `expected`
 /// is `None`, the key must be missing.
 pub(super) async fn swap<T: FromRedisValue>(
-    route: Route<'_>,
+    sender: CommandSender<'_>,
     key: &str,
     expected: Option<&[u8]>,
     new: &[u8],
@@ -122,7 +122,7 @@ pub(super) async fn swap<T: FromRedisValue>(
     };
 
     let arguments = (comparison, expected_value, new, set_options);
-    let mut replies = SWAP.run(route, key, &arguments).await?;
+    let mut replies = SWAP.run(sender, key, &arguments).await?;
     Ok(Swapped {
         stored: replies.take_last()?,
         conns: replies.conns,

@@ -26,7 +26,7 @@ use super::{
     conn::{errors, with_deadline},
     index::Member,
     record::{ClaimReplies, RecordKey, WrittenOn},
-    router::{Purpose, Replies, Route},
+    router::{CommandPurpose, CommandSender, Replies},
 };
 use crate::{
     store::{
@@ -46,15 +46,15 @@ impl RedisBackend {
     pub(super) async fn start_execution(
         &self,
         key: &RecordKey<'_>,
-        route: Route<'_>,
+        sender: CommandSender<'_>,
         when: &Predicate,
         change: &Change<'_>,
     ) -> Result<Written, StoreError> {
         for _ in 0..MAX_CLAIM_ATTEMPTS {
-            match self.write_if_verified(key, &route, when, change).await {
+            match self.write_if_verified(key, &sender, when, change).await {
                 Ok(written) => return self.reject_after_data_loss(key, written, change),
                 Err(StoreError::Suspended(SuspendReason::DataUnverified)) => {
-                    Box::pin(self.monitor.poll_for_claim(key.partition, route.deadline)).await?;
+                    Box::pin(self.monitor.poll_for_claim(key.partition, sender.deadline)).await?;
                 }
                 Err(error) => return Err(error),
             }
@@ -71,7 +71,7 @@ impl RedisBackend {
     async fn write_if_verified(
         &self,
         key: &RecordKey<'_>,
-        route: &Route<'_>,
+        sender: &CommandSender<'_>,
         when: &Predicate,
         change: &Change<'_>,
     ) -> Result<Written, StoreError> {
@@ -81,18 +81,20 @@ impl RedisBackend {
             .map_err(StoreError::Suspended)?;
 
         let verified_connection = preconditions.map(|preconditions| preconditions.connection);
-        let route = Route {
-            purpose: Purpose::Claim,
+        let sender = CommandSender {
+            purpose: CommandPurpose::Claim,
             required_connection: verified_connection,
-            ..*route
+            ..*sender
         };
 
         let (WriteKind::Claim, Some(row)) = (change.kind, &change.row) else {
             // This is a takeover. It replaces a record, which the `SET NX` of a new claim cannot.
             // `update` writes it and waits for the replicas.
-            return Box::pin(self.update(key, route, when, change)).await;
+            return Box::pin(self.update(key, sender, when, change)).await;
         };
-        let written_on = self.write_new_claim(key, route, row, preconditions).await?;
+        let written_on = self
+            .write_new_claim(key, sender, row, preconditions)
+            .await?;
         let written = replicate(key, written_on, change).await?;
 
         // After a reconnect, the monitor reports data loss if a claim that it tracks is missing.
@@ -118,7 +120,7 @@ impl RedisBackend {
     async fn write_new_claim(
         &self,
         key: &RecordKey<'_>,
-        route: Route<'_>,
+        sender: CommandSender<'_>,
         row: &NewRow<'_>,
         preconditions: Option<Preconditions>,
     ) -> Result<WrittenOn, StoreError> {
@@ -138,7 +140,7 @@ impl RedisBackend {
 
         let Replies {
             mut values, conns, ..
-        } = match route.send(&commands).await {
+        } = match sender.send(&commands).await {
             Ok(replies) => replies,
             Err(StoreError::Refused(refusal)) if refusal.kind == RefusalKind::OutOfMemory => {
                 self.monitor.report_full(partition);
@@ -200,7 +202,7 @@ impl RedisBackend {
     pub(super) async fn update(
         &self,
         key: &RecordKey<'_>,
-        route: Route<'_>,
+        sender: CommandSender<'_>,
         when: &Predicate,
         change: &Change<'_>,
     ) -> Result<Written, StoreError> {
@@ -215,7 +217,7 @@ impl RedisBackend {
             Box::pin(key.mark_purge()).await?;
         }
 
-        let written_on = key.write(route, when, change).await?;
+        let written_on = key.write(sender, when, change).await?;
 
         match written_on.written {
             Written::Changed => {
@@ -267,7 +269,7 @@ impl RedisBackend {
         }
 
         // The evidence is the record's tombstone and the purge marker. A failed read finds neither.
-        let evidence = key.read_deletion(key.route()).await.unwrap_or_default();
+        let evidence = key.read_deletion(key.sender()).await.unwrap_or_default();
 
         // A purge deletes only completed records, so `explains` must know whether the missing one
         // can have been completed, and when. It can if this write is a completion, of which an
@@ -323,7 +325,7 @@ async fn replicate(
         return Ok(written);
     }
 
-    let deadline = key.route().deadline;
+    let deadline = key.sender().deadline;
     let wait = Box::pin(async { with_deadline(deadline, pin!(conns.wait_for_replicas())).await });
     match wait.await {
         Some(Ok(())) => Ok(written),

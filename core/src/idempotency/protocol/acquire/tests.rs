@@ -581,7 +581,7 @@ mod upstream_down {
 
     const UNREACHABLE: Step = Step::Reject(Rejection::UpstreamUnreachable);
 
-    fn wait_for(need: Need) -> Step {
+    fn wait_for(need: UpstreamNeed) -> Step {
         Step::WaitForUpstream {
             need,
             max_wait: Duration::MAX,
@@ -597,7 +597,7 @@ mod upstream_down {
 
     fn waiting() -> Request {
         let mut request = reading(OnUnknown::Hold);
-        assert_eq!(request.next(ABSENT), wait_for(Need::UpOrTrial));
+        assert_eq!(request.next(ABSENT), wait_for(UpstreamNeed::UpOrTrial));
         request
     }
 
@@ -620,7 +620,7 @@ mod upstream_down {
         assert_eq!(request.next(Event::Done), Step::Read);
 
         assert_eq!(request.clone().next(completed()), Step::Replay(response()));
-        assert_eq!(request.next(ABSENT), wait_for(Need::UpOrTrial));
+        assert_eq!(request.next(ABSENT), wait_for(UpstreamNeed::UpOrTrial));
         assert_eq!(request.next(Event::WaitRefused), UNREACHABLE);
     }
 
@@ -638,7 +638,10 @@ mod upstream_down {
             let mut request = reading(unknown);
             request.upstream = UpstreamAccess::Trial;
 
-            assert_eq!(request.next(found(UNKNOWN, SETTLE)), wait_for(Need::Up));
+            assert_eq!(
+                request.next(found(UNKNOWN, SETTLE)),
+                wait_for(UpstreamNeed::Up)
+            );
             let still_unknown = outcome_unknown(record(UNKNOWN).started_at);
             assert_eq!(request.next(Event::WaitRefused), still_unknown);
         }
@@ -654,7 +657,7 @@ mod upstream_down {
                 assert_eq!(request.next(found(UNKNOWN, SETTLE)), probe());
 
                 request.upstream = UpstreamAccess::Down;
-                assert_eq!(request.next(verdict), wait_for(Need::Up));
+                assert_eq!(request.next(verdict), wait_for(UpstreamNeed::Up));
 
                 request.upstream = UpstreamAccess::Resumed;
                 assert_eq!(request.next(Event::Done), Step::Read);
@@ -675,7 +678,10 @@ mod upstream_down {
         assert_eq!(request.clone().next(found(UNKNOWN, SETTLE)), still_unknown);
 
         request.upstream = UpstreamAccess::Down;
-        assert_eq!(request.next(found(UNKNOWN, SETTLE)), wait_for(Need::Up));
+        assert_eq!(
+            request.next(found(UNKNOWN, SETTLE)),
+            wait_for(UpstreamNeed::Up)
+        );
     }
 
     #[test]
@@ -685,7 +691,7 @@ mod upstream_down {
         let mut request = reading(OnUnknown::Probe(plan));
 
         assert_eq!(request.next(found(UNKNOWN, SETTLE)), probe());
-        assert_eq!(request.next(NOT_EXECUTED), wait_for(Need::Up));
+        assert_eq!(request.next(NOT_EXECUTED), wait_for(UpstreamNeed::Up));
     }
 
     #[test]
@@ -694,7 +700,7 @@ mod upstream_down {
 
         for _ in 0..2 * MAX_STARTS {
             assert_eq!(request.start(), Step::Read);
-            assert_eq!(request.next(ABSENT), wait_for(Need::UpOrTrial));
+            assert_eq!(request.next(ABSENT), wait_for(UpstreamNeed::UpOrTrial));
         }
     }
 
@@ -704,7 +710,7 @@ mod upstream_down {
         request.window = Some(SECOND * 4);
 
         let short_wait = Step::WaitForUpstream {
-            need: Need::UpOrTrial,
+            need: UpstreamNeed::UpOrTrial,
             max_wait: SECOND,
         };
         assert_eq!(request.next(ABSENT), short_wait);

@@ -201,15 +201,15 @@ impl Index {
             return;
         }
 
-        let route = self.route(partition);
+        let sender = self.sender(partition);
         let removal = Cmd::zrem(&partition.index_key, members);
-        let removed = route.command::<()>(removal).await;
+        let removed = sender.command::<()>(removal).await;
 
         if let Err(StoreError::Refused(refusal)) = removed
             && refusal.is_permission_error()
         {
             // Without the permission to remove members, the set would grow without limit.
-            let _ = route.command::<()>(Cmd::del(&partition.index_key)).await;
+            let _ = sender.command::<()>(Cmd::del(&partition.index_key)).await;
         }
     }
 
@@ -240,7 +240,7 @@ impl Index {
         commands.add_command(zrange(partition, "BYSCORE", "(0", "+inf", 1));
 
         let replies: (RawMembers, RawMembers, RawMembers, RawMembers, RawMembers) =
-            self.route(partition).query(&commands).await?;
+            self.sender(partition).query(&commands).await?;
         let (marker_before, raw_members, marker_after, below_zero, above_zero) = replies;
 
         Ok(SetContents {
@@ -254,7 +254,7 @@ impl Index {
     /// records, and would leave an invalid member in place.
     async fn delete_corrupt_set(&self, partition: &Partition) -> Result<(), StoreError> {
         let delete = Cmd::del(&partition.index_key);
-        self.route(partition).command::<()>(delete).await?;
+        self.sender(partition).command::<()>(delete).await?;
 
         tracing::warn!(
             index = partition.index_key,

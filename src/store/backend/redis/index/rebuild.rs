@@ -88,8 +88,8 @@ impl Index {
 
         let partitions = &self.router.partitions;
         let reads = partitions.iter().map(|partition| {
-            let route = self.route(partition);
-            route.command::<RawMembers>(read_marker(partition))
+            let sender = self.sender(partition);
+            sender.command::<RawMembers>(read_marker(partition))
         });
         let markers = join_all(reads).await;
 
@@ -122,7 +122,7 @@ impl Index {
         for (id, row) in &page.records {
             if RowState::of(id, row) == RowState::Unresolved {
                 let partition = self.router.partition_of(id);
-                additions.push(add_member(self.route(partition), partition, id));
+                additions.push(add_member(self.sender(partition), partition, id));
             }
         }
         try_join_all(additions).await?;
@@ -152,7 +152,7 @@ impl Index {
         let arguments = (expected, new);
         let mut swaps = Vec::new();
         for partition in partitions {
-            swaps.push(SWAP_MARKER.run(self.route(partition), &partition.index_key, &arguments));
+            swaps.push(SWAP_MARKER.run(self.sender(partition), &partition.index_key, &arguments));
         }
 
         for result in join_all(swaps).await {
@@ -189,7 +189,10 @@ impl<'a> Position<'a> {
         let layout = index.router.layout().await?;
         let first_partition = &index.router.partitions[0];
         let key = first_partition.key("reindex");
-        let value = index.route(first_partition).command(Cmd::get(&key)).await?;
+        let value = index
+            .sender(first_partition)
+            .command(Cmd::get(&key))
+            .await?;
 
         Ok(Self {
             index,
@@ -223,10 +226,10 @@ impl<'a> Position<'a> {
 
     /// Stores `new` if Redis still holds the value that was read.
     async fn swap(&self, new: &[u8]) -> Result<SwapResult, StoreError> {
-        let route = self.index.route(&self.index.router.partitions[0]);
+        let sender = self.index.sender(&self.index.router.partitions[0]);
         let expected = self.value.as_deref();
         let swapped: Swapped<Vec<u8>> =
-            scripts::swap(route, &self.key, expected, new, Expiry::Never).await?;
+            scripts::swap(sender, &self.key, expected, new, Expiry::Never).await?;
 
         if swapped.stored.as_deref() == Some(new) {
             Ok(SwapResult::Won)

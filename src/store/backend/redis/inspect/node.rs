@@ -417,7 +417,7 @@ impl<'a> NodeInspector<'a> {
 
         let affects_only_listing = denied
             .iter()
-            .all(|denial| denial.permission.need == acl::Need::Listing);
+            .all(|denial| denial.permission.required_for == acl::RequiredFor::Listing);
         if affects_only_listing {
             Finding::warning(check, message, remedy)
         } else {

@@ -60,7 +60,7 @@ async fn test_write(
     let mut write = cmd("SET");
     write.arg(&key).arg("").arg("XX");
 
-    match router.route(&key).command(write).await {
+    match router.sender(&key).command(write).await {
         Err(StoreError::Refused(refusal)) if refusal.kind == RefusalKind::OutOfMemory => {
             let message = "Redis rejected a write because it is out of memory: raise maxmemory";
             Ok(Some(LowCapacity {

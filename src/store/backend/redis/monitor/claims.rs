@@ -91,8 +91,10 @@ impl Monitor {
     /// Returns whether the partition is quarantined already, or no longer has the epoch that the
     /// last poll found. If the read of the epoch fails, only a quarantine counts.
     async fn has_evidence_of_loss(&self, partition: &Partition) -> bool {
-        let route = self.router.route(&partition.prefix);
-        let reply = route.command::<Value>(Cmd::get(&partition.epoch_key)).await;
+        let sender = self.router.sender(&partition.prefix);
+        let reply = sender
+            .command::<Value>(Cmd::get(&partition.epoch_key))
+            .await;
 
         let stored = reply.as_ref().ok().map(parse_epoch);
         self.state(partition).is_lost(stored, self.now())
@@ -148,10 +150,10 @@ impl Monitor {
         let newest_first = self.unverified_claims(partitions, connection);
         for (index, id) in newest_first.iter().enumerate().take(MAX_CLAIMS_PER_POLL) {
             let key = RecordKey::new(&self.router, id);
-            // A command on this route fails if the partition is no longer served by `connection`.
-            let route = || self.route_on(key.partition, connection);
+            // A command from this sender fails if `connection` no longer serves the partition.
+            let sender = || self.sender_on(key.partition, connection);
 
-            let pttl: i64 = route().command(Cmd::pttl(&key.name)).await?;
+            let pttl: i64 = sender().command(Cmd::pttl(&key.name)).await?;
             let exists = pttl != PTTL_MISSING;
             if exists {
                 // Redis loses the newest writes first, so the older claims exist too.
@@ -164,7 +166,7 @@ impl Monitor {
 
             // `is_lost` accepts three harmless reasons: an operator has deleted the record, which
             // leaves evidence in Redis; this instance has just released it; or it may have expired.
-            let deletion_evidence = key.read_deletion(route()).await?;
+            let deletion_evidence = key.read_deletion(sender()).await?;
             let mut claims = self.recent_claims.lock();
             if claims.is_lost(id, connection, deletion_evidence, self.now()) {
                 return Ok(true);

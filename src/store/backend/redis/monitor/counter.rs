@@ -32,10 +32,10 @@ impl Monitor {
         let new_text = count.to_string();
 
         let key = self.counter_key(partition);
-        let route = self.router.route(&key);
+        let sender = self.router.sender(&key);
         let expected = old_text.as_deref().map(str::as_bytes);
         let expiry = Expiry::After(COUNTER_TTL);
-        let swapped = scripts::swap(route, &key, expected, new_text.as_bytes(), expiry).await?;
+        let swapped = scripts::swap(sender, &key, expected, new_text.as_bytes(), expiry).await?;
 
         // `stored` is the counter's value after the swap. If that is not `count`, the counter has
         // changed since the reading, and the swap did not apply. The next poll reads it again.

@@ -156,7 +156,7 @@ impl Monitor {
             .pttl(&quarantine_key);
 
         let values = self
-            .route_on(partition, connection)
+            .sender_on(partition, connection)
             .query(&commands)
             .await?;
         PartitionReply::parse(values)
@@ -181,9 +181,9 @@ impl Monitor {
         let cause_name: &str = cause.into();
         let ttl_ms = codec::millis(self.router.settings.quarantine);
 
-        let route = self.route_on(partition, connection);
+        let sender = self.sender_on(partition, connection);
         let key = quarantine_key(partition);
-        scripts::allow_oom(route, "SET", &key, (cause_name, "PX", ttl_ms)).await
+        scripts::allow_oom(sender, "SET", &key, (cause_name, "PX", ttl_ms)).await
     }
 
     /// Puts a new epoch before the `stored` ones, unless another instance has changed them. Returns
@@ -200,10 +200,10 @@ impl Monitor {
         let previous = stored.cloned().unwrap_or_default();
         let new = previous.with_new_epoch(random_epoch()?, known);
 
-        let route = self.route_on(partition, connection);
+        let sender = self.sender_on(partition, connection);
         let expected = stored.map(|epochs| epochs.0.as_slice());
         let key = &partition.epoch_key;
-        let swapped = scripts::swap(route, key, expected, &new.0, Expiry::Never).await?;
+        let swapped = scripts::swap(sender, key, expected, &new.0, Expiry::Never).await?;
         Ok(EpochList(swapped.stored.unwrap_or_default()))
     }
 }

@@ -52,8 +52,8 @@ impl Monitor {
     async fn has_any_epoch(&self) -> Result<bool, StoreError> {
         let reads = self.router.partitions.iter().map(|partition| {
             let key = &partition.epoch_key;
-            let route = self.router.route(key);
-            route.command::<Option<Vec<u8>>>(Cmd::get(key))
+            let sender = self.router.sender(key);
+            sender.command::<Option<Vec<u8>>>(Cmd::get(key))
         });
 
         let mut first_error = None;
@@ -71,8 +71,8 @@ impl Monitor {
     }
 
     async fn read_clients(&self, primary: &Primary<'_>) -> Result<Clients, StoreError> {
-        let route = self.router.route_to_node(&primary.node);
-        let mut replies = route.send(pipe().add_command(cmd("INFO"))).await?;
+        let sender = self.router.sender_to_node(&primary.node);
+        let mut replies = sender.send(pipe().add_command(cmd("INFO"))).await?;
         let info: String = replies.take_last()?;
 
         // In a cluster, one more connection to each node polls the slot map.
@@ -91,7 +91,7 @@ impl Monitor {
     async fn create_empty_epoch_keys(&self) -> Result<(), StoreError> {
         let creations = self.router.partitions.iter().map(|partition| {
             let key = &partition.epoch_key;
-            scripts::allow_oom(self.router.route(key), "SET", key, ("", "NX"))
+            scripts::allow_oom(self.router.sender(key), "SET", key, ("", "NX"))
         });
 
         try_join_all(creations).await?;

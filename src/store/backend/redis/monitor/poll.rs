@@ -115,7 +115,7 @@ impl Monitor {
         let commands = self.poll_commands(counter_partition, partitions);
         let Replies { values, conns, .. } = self
             .router
-            .route_to_node(&primary.node)
+            .sender_to_node(&primary.node)
             .send(&commands)
             .await?;
         let connection = conns.id;

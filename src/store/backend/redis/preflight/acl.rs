@@ -20,25 +20,29 @@ use crate::store::{
 pub(crate) struct Permission {
     /// The name in `ACL SETUSER`.
     pub(crate) name: &'static str,
-    pub(crate) need: Need,
+    pub(crate) required_for: RequiredFor,
     /// A command that needs the permission, with its arguments. It is empty if opening a connection
     /// already uses the permission.
     test_command: &'static [&'static str],
 }
 
 impl Permission {
-    const fn new(name: &'static str, need: Need, test_command: &'static [&'static str]) -> Self {
+    const fn new(
+        name: &'static str,
+        required_for: RequiredFor,
+        test_command: &'static [&'static str],
+    ) -> Self {
         Self {
             name,
-            need,
+            required_for,
             test_command,
         }
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Need {
-    Always,
+pub(crate) enum RequiredFor {
+    Everything,
     /// Only to list and count records.
     Listing,
     /// Only with `store.wait_replicas`.
@@ -57,40 +61,48 @@ const SCRIPT: &str = "#!lua flags=allow-oom\nreturn 1";
 ///
 /// `SET` and `ZADD` change nothing, because `XX` lets them update only what already exists.
 static PERMISSIONS: [Permission; 24] = [
-    Permission::new("ping", Need::Always, &["PING"]),
-    Permission::new("info", Need::Always, &[]),
-    Permission::new("select", Need::Always, &[]),
-    Permission::new("get", Need::Always, &["GET", KEY]),
-    Permission::new("mget", Need::Always, &["MGET", KEY]),
-    Permission::new("getrange", Need::Always, &["GETRANGE", KEY, "0", "0"]),
-    Permission::new("strlen", Need::Always, &["STRLEN", KEY]),
-    Permission::new("set", Need::Always, &["SET", KEY, "", "XX", "PX", "1"]),
-    Permission::new("del", Need::Always, &["DEL", KEY]),
-    Permission::new("pttl", Need::Always, &["PTTL", KEY]),
-    Permission::new("eval", Need::Always, &["EVAL", SCRIPT, "1", KEY]),
+    Permission::new("ping", RequiredFor::Everything, &["PING"]),
+    Permission::new("info", RequiredFor::Everything, &[]),
+    Permission::new("select", RequiredFor::Everything, &[]),
+    Permission::new("get", RequiredFor::Everything, &["GET", KEY]),
+    Permission::new("mget", RequiredFor::Everything, &["MGET", KEY]),
+    Permission::new(
+        "getrange",
+        RequiredFor::Everything,
+        &["GETRANGE", KEY, "0", "0"],
+    ),
+    Permission::new("strlen", RequiredFor::Everything, &["STRLEN", KEY]),
+    Permission::new(
+        "set",
+        RequiredFor::Everything,
+        &["SET", KEY, "", "XX", "PX", "1"],
+    ),
+    Permission::new("del", RequiredFor::Everything, &["DEL", KEY]),
+    Permission::new("pttl", RequiredFor::Everything, &["PTTL", KEY]),
+    Permission::new("eval", RequiredFor::Everything, &["EVAL", SCRIPT, "1", KEY]),
     Permission::new(
         "evalsha",
-        Need::Always,
+        RequiredFor::Everything,
         &["EVALSHA", "no such script", "1", KEY],
     ),
     Permission::new(
         "scan",
-        Need::Listing,
+        RequiredFor::Listing,
         &["SCAN", "0", "MATCH", KEY, "COUNT", "1"],
     ),
-    Permission::new("zadd", Need::Listing, &["ZADD", KEY, "XX", "0", ""]),
-    Permission::new("zrem", Need::Listing, &["ZREM", KEY, ""]),
-    Permission::new("zrange", Need::Listing, &["ZRANGE", KEY, "0", "0"]),
-    Permission::new("zinter", Need::Listing, &["ZINTER", "1", KEY]),
-    Permission::new("zunion", Need::Listing, &["ZUNION", "1", KEY]),
-    Permission::new("wait", Need::Replicas, &["WAIT", "0", "1"]),
-    Permission::new("asking", Need::Cluster, &["ASKING"]),
-    Permission::new("cluster|slots", Need::Cluster, &["CLUSTER", "SLOTS"]),
-    Permission::new("cluster|info", Need::Cluster, &["CLUSTER", "INFO"]),
-    Permission::new("cluster|nodes", Need::Cluster, &["CLUSTER", "NODES"]),
+    Permission::new("zadd", RequiredFor::Listing, &["ZADD", KEY, "XX", "0", ""]),
+    Permission::new("zrem", RequiredFor::Listing, &["ZREM", KEY, ""]),
+    Permission::new("zrange", RequiredFor::Listing, &["ZRANGE", KEY, "0", "0"]),
+    Permission::new("zinter", RequiredFor::Listing, &["ZINTER", "1", KEY]),
+    Permission::new("zunion", RequiredFor::Listing, &["ZUNION", "1", KEY]),
+    Permission::new("wait", RequiredFor::Replicas, &["WAIT", "0", "1"]),
+    Permission::new("asking", RequiredFor::Cluster, &["ASKING"]),
+    Permission::new("cluster|slots", RequiredFor::Cluster, &["CLUSTER", "SLOTS"]),
+    Permission::new("cluster|info", RequiredFor::Cluster, &["CLUSTER", "INFO"]),
+    Permission::new("cluster|nodes", RequiredFor::Cluster, &["CLUSTER", "NODES"]),
     Permission::new(
         "cluster|countkeysinslot",
-        Need::Cluster,
+        RequiredFor::Cluster,
         &["CLUSTER", "COUNTKEYSINSLOT", "0"],
     ),
 ];
@@ -112,10 +124,10 @@ pub(crate) struct Denial {
 pub(crate) fn required(options: &ConnectOptions) -> impl Iterator<Item = &'static Permission> {
     PERMISSIONS
         .iter()
-        .filter(|permission| match permission.need {
-            Need::Always | Need::Listing => true,
-            Need::Replicas => options.wait_replicas > 0,
-            Need::Cluster => options.kind == TopologyKind::Cluster,
+        .filter(|permission| match permission.required_for {
+            RequiredFor::Everything | RequiredFor::Listing => true,
+            RequiredFor::Replicas => options.wait_replicas > 0,
+            RequiredFor::Cluster => options.kind == TopologyKind::Cluster,
         })
 }
 

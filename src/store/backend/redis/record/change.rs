@@ -20,7 +20,7 @@ use crate::store::{
         Change, HEAD_LEN, Written,
         redis::{
             conn::{Size, errors},
-            router::Route,
+            router::CommandSender,
             scripts::Script,
         },
     },
@@ -44,7 +44,7 @@ impl RecordKey<'_> {
     /// `write.lua` decides.
     pub(crate) async fn write(
         &self,
-        route: Route<'_>,
+        sender: CommandSender<'_>,
         when: &Predicate,
         change: &Change<'_>,
     ) -> Result<WrittenOn, StoreError> {
@@ -58,13 +58,13 @@ impl RecordKey<'_> {
         } else {
             Size::Small
         };
-        let mut route = Route { size, ..route };
+        let mut sender = CommandSender { size, ..sender };
 
         if let Some(token) = replaceable_claim(when, change) {
             let expected = claimed_state_and_token(token);
             let arguments = (&expected[..], row, retention_ms);
 
-            let replies = REPLACE_CLAIM.run(route, &self.name, &arguments).await?;
+            let replies = REPLACE_CLAIM.run(sender, &self.name, &arguments).await?;
             let is_replaced = replies.values == [Value::Int(1)];
             if is_replaced {
                 return Ok(WrittenOn {
@@ -72,7 +72,7 @@ impl RecordKey<'_> {
                     conns: replies.conns,
                 });
             }
-            route = route.renewed();
+            sender = sender.renewed();
         }
 
         let leaves_tombstone = change.kind.leaves_tombstone();
@@ -83,7 +83,7 @@ impl RecordKey<'_> {
             self.tombstone_key(),
             leaves_tombstone,
         );
-        let mut replies = Box::pin(WRITE.run(route, &self.name, &arguments)).await?;
+        let mut replies = Box::pin(WRITE.run(sender, &self.name, &arguments)).await?;
         let written = parse_written(&self.id, replies.take_last()?)?;
 
         // `write.lua` normally writes the tombstone itself, but cannot during a slot migration.
@@ -128,7 +128,7 @@ impl RecordKey<'_> {
         self.ensure_tombstone(no_token).await;
 
         let mut replies = DELETE_UNREADABLE
-            .run(self.route(), &self.name, &expected_head)
+            .run(self.sender(), &self.name, &expected_head)
             .await?;
         parse_written(&self.id, replies.take_last()?)
     }

@@ -20,7 +20,7 @@ use redis::pipe;
 use super::{PTTL_MISSING, RecordKey};
 use crate::store::{
     StoreError,
-    backend::redis::{router::Route, scripts},
+    backend::redis::{router::CommandSender, scripts},
 };
 
 impl RecordKey<'_> {
@@ -33,23 +33,26 @@ impl RecordKey<'_> {
         // tombstone is not needed for longer either.
         let arguments = (token, "NX", "PX", codec::millis(PURGE_MARKER_TTL));
         // At worst, a failure makes the deletion look like data loss.
-        let _ = scripts::allow_oom(self.route(), "SET", &self.tombstone_key(), arguments).await;
+        let _ = scripts::allow_oom(self.sender(), "SET", &self.tombstone_key(), arguments).await;
     }
 
     /// Resets the age of the purge marker. Call this before the purge deletes the record, so that
     /// the record is never missing without evidence. It works even if Redis is out of memory (OOM).
     pub(crate) async fn mark_purge(&self) -> Result<(), StoreError> {
         let arguments = ("", "PX", codec::millis(PURGE_MARKER_TTL));
-        scripts::allow_oom(self.route(), "SET", &self.purge_marker_key(), arguments).await
+        scripts::allow_oom(self.sender(), "SET", &self.purge_marker_key(), arguments).await
     }
 
-    pub(crate) async fn read_deletion(&self, route: Route<'_>) -> Result<Deletion, StoreError> {
+    pub(crate) async fn read_deletion(
+        &self,
+        sender: CommandSender<'_>,
+    ) -> Result<Deletion, StoreError> {
         let mut commands = pipe();
         commands
             .pttl(self.tombstone_key())
             .pttl(self.purge_marker_key());
 
-        let (tombstone_pttl, marker_pttl) = route.query(&commands).await?;
+        let (tombstone_pttl, marker_pttl) = sender.query(&commands).await?;
         Ok(parse_deletion(tombstone_pttl, marker_pttl))
     }
 

@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// The sample request to probe for, with the key and record ID that were derived from it.
-pub(crate) struct TrialProbe<'a> {
+pub(crate) struct SampleProbe<'a> {
     pub(crate) route: &'a Route,
     /// The method, authority, target and headers. An empty authority stands for the upstream's.
     pub(crate) head: RequestHead<'a>,
@@ -32,7 +32,7 @@ pub(crate) struct TrialProbe<'a> {
     pub(crate) started_at: Option<WallMillis>,
 }
 
-impl TrialProbe<'_> {
+impl SampleProbe<'_> {
     /// Adds a line to `steps` for each step of the probe, without credentials, and returns what a
     /// retry would get. Fails if the route has no probe, or the probe is inconclusive.
     pub(crate) async fn run(

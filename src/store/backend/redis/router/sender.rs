@@ -1,7 +1,7 @@
 //! Sends a pipeline to the Redis node that serves its key.
 //!
 //! Only a [`Redirect`] causes commands to be sent again, because it proves that the command was not
-//! applied. Redirects are followed until the route's deadline.
+//! applied. Redirects are followed until the sender's deadline.
 //!
 //! If a node refuses a command, its supervisor rechecks it. Claims wait for that if the refusal was
 //! about a permission or the node's role.
@@ -44,7 +44,7 @@ pub(crate) enum Destination<'a> {
 
 /// What commands are for, which determines how they relate to the supervisor's recheck.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Purpose {
+pub(crate) enum CommandPurpose {
     /// The commands start an execution, which is safe only if its outcome can be written later.
     /// Their refusal causes a recheck, and they wait for a recheck of permissions or role.
     Claim,
@@ -57,12 +57,12 @@ pub(crate) enum Purpose {
 
 /// Where and how to send commands.
 #[derive(Clone, Copy)]
-pub(crate) struct Route<'a> {
+pub(crate) struct CommandSender<'a> {
     pub(crate) router: &'a Router,
     pub(crate) destination: Destination<'a>,
     /// The deadline for the whole operation, including connecting and all redirects.
     pub(crate) deadline: Instant,
-    pub(crate) purpose: Purpose,
+    pub(crate) purpose: CommandPurpose,
     /// Selects the connection. Large transfers have their own, so as not to delay small commands.
     pub(crate) size: Size,
     /// The [`NodeConnections::id`] of the connections that must be used. The checks for data loss
@@ -104,8 +104,8 @@ enum Recipient {
     Importing(RedisEndpoint),
 }
 
-impl Route<'_> {
-    /// Returns this route with a new `store.timeout`, for a further round trip.
+impl CommandSender<'_> {
+    /// Returns this sender with a new `store.timeout`, for a further round trip.
     pub(crate) fn renewed(self) -> Self {
         Self {
             deadline: Instant::now() + self.router.settings.timeout,
@@ -172,8 +172,8 @@ impl Route<'_> {
             Some(conns) => Ok(conns),
             // Both calls wait for a reconnect. `wait_until_up` also waits for a recheck.
             None => match self.purpose {
-                Purpose::Claim => Box::pin(node.wait_until_up(self.deadline)).await,
-                Purpose::Listing | Purpose::Other => {
+                CommandPurpose::Claim => Box::pin(node.wait_until_up(self.deadline)).await,
+                CommandPurpose::Listing | CommandPurpose::Other => {
                     Box::pin(node.wait_for_connections(self.deadline)).await
                 }
             },
@@ -228,7 +228,7 @@ impl Route<'_> {
 
         // With `store.wait_replicas`, replicas must confirm a claim. If they failed to do so at the
         // last attempt, the claim is not sent.
-        if self.purpose == Purpose::Claim
+        if self.purpose == CommandPurpose::Claim
             && let Some(refusal) = conns.replica_error()
         {
             return Err(StoreError::Refused(refusal));
@@ -245,7 +245,7 @@ impl Route<'_> {
     fn tell_supervisor(self, node: &SupervisedNode, failure: &StoreError) {
         // It is normal that Redis has not cached a script. `Script::run` then sends its text.
         if let StoreError::Refused(refusal) = failure
-            && self.purpose != Purpose::Listing
+            && self.purpose != CommandPurpose::Listing
             && refusal.kind != RefusalKind::UnknownScript
         {
             node.report_refusal(refusal);
@@ -276,7 +276,7 @@ impl Route<'_> {
 
         // `required_connection` keeps a claim from being written on a connection that was not
         // checked for data loss. That write is the first command of its pipeline, and has run.
-        let on_any_connection = Route {
+        let on_any_connection = CommandSender {
             required_connection: None,
             ..self
         };

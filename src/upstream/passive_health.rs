@@ -47,7 +47,7 @@ struct Skip {
 }
 
 #[derive(Debug)]
-pub(super) struct SkipTracker {
+pub(super) struct PassiveHealth {
     address: String,
     /// Whether `skip` is set, readable without the lock.
     is_skipped: AtomicBool,
@@ -56,7 +56,7 @@ pub(super) struct SkipTracker {
     failures: AtomicU32,
 }
 
-impl SkipTracker {
+impl PassiveHealth {
     pub(super) fn new(address: String) -> Self {
         Self {
             address,
