@@ -267,6 +267,21 @@ fn tutorial_enforces_every_route_with_its_final_hash_key() {
 }
 
 #[test]
+fn benchmarks_use_the_file_that_the_tutorial_ends_with() {
+    let terminal = Terminal::after_tutorial();
+    let tutorial = terminal.file("oncegate.toml");
+
+    terminal.write_config(&read_repo_file("benches/payment/oncegate.toml"));
+    terminal.use_free_ports();
+    let benchmark = terminal.file("oncegate.toml");
+
+    assert_eq!(
+        benchmark.parse::<toml::Table>().unwrap(),
+        tutorial.parse::<toml::Table>().unwrap()
+    );
+}
+
+#[test]
 fn copy_of_the_route_needs_only_a_reload_and_refuses_predictable_keys() {
     let mut terminal = Terminal::after_tutorial();
     terminal.start_oncegate();
