@@ -25,7 +25,6 @@ ARG ONCEGATE_COMMIT=unknown
 COPY Cargo.toml Cargo.lock ./
 COPY .cargo/config.toml .cargo/
 # Not compiled, but Cargo loads every member of the workspace.
-COPY benches/compare/tools benches/compare/tools
 COPY tests/shared/support/Cargo.toml tests/shared/support/Cargo.toml
 COPY tests/tiers/model/Cargo.toml tests/tiers/model/Cargo.toml
 COPY core core

@@ -5,15 +5,13 @@ from html import escape
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-SECTION = "32 connections, 200-byte responses"
+SECTION = "A usual payment, 32 connections"
+STORES = ("Redis", "PostgreSQL", "embedded")
 # Group title -> {bar label: row label in RESULTS.md}
 GROUPS = {
-    "No key": {"nginx": "nginx", "HAProxy": "HAProxy", "oncegate": "oncegate, unprotected"},
-    "First execution": {
-        "oncegate, Redis": "oncegate, first execution, redis",
-        "oncegate, embedded": "oncegate, first execution, embedded",
-    },
-    "Replay": {"oncegate, Redis": "oncegate, replay, redis", "oncegate, embedded": "oncegate, replay, embedded"},
+    "Proxy only": {"nginx": "nginx"},
+    "First execution": {f"oncegate, {store}": f"oncegate, first execution, {store}" for store in STORES},
+    "Replay": {f"oncegate, {store}": f"oncegate, replay, {store}" for store in STORES},
 }
 WIDTH, MARGIN, BAR_X, MAX_BAR_WIDTH, ROW_HEIGHT = 800, 24, 320, 395, 28
 # The chart has its own background, so it stays legible when the page and the system use different themes.
@@ -42,11 +40,11 @@ def text(x, y, style, content):
 def draw(report):
     rates = read_rates(report)
     highest = max(rates[row] for bars in GROUPS.values() for row in bars.values())
-    build = re.search(r'^Build: (.*?\.)(?: Rows marked|$)', report, re.M)[1]
+    build = re.search(r"^Build: (.*)", report, re.M)[1]
     date, cores = re.search(r"Measured on (\S+): (\d+) cores", report).groups()
     elements = [
         text(MARGIN, 38, "title", "Requests per second with one worker"),
-        text(MARGIN, 59, "note", f"{SECTION}. Higher is better."),
+        text(MARGIN, 59, "note", f"{SECTION}, with access logs and encrypted records. Higher is better."),
     ]
     y = 82
     for title, bars in GROUPS.items():
@@ -68,7 +66,7 @@ def draw(report):
     height = y + 46
     body = "\n".join(elements)
     return f"""<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{height}" viewBox="0 0 {WIDTH} {height}">
-<title>Requests per second for oncegate, nginx and HAProxy</title>
+<title>Requests per second for oncegate and nginx</title>
 <style>{STYLE}</style>
 <rect x="0.5" y="0.5" width="{WIDTH - 1}" height="{height - 1}" rx="6" class="panel"/>
 {body}

@@ -5,7 +5,7 @@
 const http = require('node:http');
 const { createHash } = require('node:crypto');
 
-const RESPONSE_BODY = '{"id":"' + 'x'.repeat(191) + '"}';
+const { RESPONSE_BODY } = process.env;
 
 function bare(body) {
   return { status: 200, headers: { 'content-type': 'application/json' }, body: RESPONSE_BODY };

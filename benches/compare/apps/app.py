@@ -8,8 +8,8 @@ import hashlib
 import json
 import os
 
-RESPONSE_BODY = b'{"id":"' + b"x" * 191 + b'"}'
-HEADERS = [(b"content-type", b"application/json"), (b"content-length", b"200")]
+RESPONSE_BODY = os.environ["RESPONSE_BODY"].encode()
+HEADERS = [(b"content-type", b"application/json"), (b"content-length", b"%d" % len(RESPONSE_BODY))]
 
 
 async def bare(scope, receive, send):

@@ -1,173 +1,148 @@
 """Defines and runs the scenarios of benches/run."""
 
 import argparse
+import concurrent.futures
+import functools
 import os
 import sys
-import tempfile
 import time
+from pathlib import Path
 
-from . import apps, report
+from . import apps, payment, report
 from .idle import measure_idle_memory
 from .load import LoadRunner
+from .postgres import CONNECTIONS, Postgres, temporary_testbed
 from .processes import BenchmarkError
-from .testbed import Testbed
+from .sizes import measure_record_sizes
+from .testbed import Server
 
-SCENARIOS = ["32", "cores", "1", "256", "64k", "1m", "h2", "idle", "small", "python", "node"]
-QUICK_SCENARIOS = ["32", "cores", "1", "idle"]
-# The oncegate cases that --quick measures.
-QUICK_CASES = {
-    "32": ["unprotected", "first execution, redis", "replay, redis", "replay, memory"],
-    "1": ["first execution, redis"],
-}
-STORES = ("redis", "embedded", "memory")
-# The main scenarios use many one-second rounds, so that a burst of background activity affects all cases of a round.
-EXTRA_ROUNDS = {"32": 9, "1": 6}
-ROUNDS = 3
-# These run for two seconds instead of three, to keep the total under 15 minutes.
-SHORT_SCENARIOS = ("256", "h2")
-# Upper limits, even with --seconds, because these scenarios fill memory.
-MAX_SECONDS = {"64k": 2, "1m": 1}
+# The scenarios of RESULTS.md. Large responses are last, because the stores stay busy with them afterwards.
+SCENARIOS = ["payment", "latency", "middleware", "small", "idle", "large"]
 
 
 def log_progress(text):
     print(text, file=sys.stderr, flush=True)
 
 
+def cases_of(proxies, workload):
+    """Returns a case, which is (server, workload, label), for each of the named instances."""
+    return [(proxy, workload, f"oncegate, {report.WORKLOADS[workload]}, {name}") for name, proxy in proxies.items()]
+
+
 class Benchmark:
-    """Runs scenarios and collects their results."""
+    """Has a method for each scenario, which returns its results. Servers start when a scenario first needs them."""
 
     def __init__(self, options, testbed):
         self.options, self.testbed, self.runner = options, testbed, LoadRunner(testbed)
-        self.nginx, self.haproxy = testbed.plain_nginx(), testbed.haproxy()
-        self.proxies = {store: testbed.oncegate(store) for store in STORES}
-        self.comparison_proxies = {}
-        if options.against:
-            self.comparison_proxies = {store: testbed.oncegate(store, binary=options.against) for store in STORES}
-        self.minimal = {store: testbed.minimal(store) for store in ("redis", "memory")}
-        self.results = {}
 
-    def rounds(self, scenario, cases, path, connections, h2=False):
-        """Warms up, then runs every case once per round, so that background noise affects all cases equally."""
-        for server, workload, _ in cases:
-            self.runner.run(server, workload, path, connections, 1, h2)
-        rounds = self.options.rounds or EXTRA_ROUNDS.get(scenario, ROUNDS)
-        for round_index in range(rounds):
-            log_progress(f"{scenario}: round {round_index + 1} of {rounds}")
-            for server, workload, name in cases:
-                measurement = self.runner.run(server, workload, path, connections, self.seconds(scenario), h2)
-                self.results.setdefault(scenario, {}).setdefault(name, []).append(measurement)
+    def payment(self):
+        cases = self.payment_cases
+        if self.options.against:
+            others = self.start_payment_cases(self.options.against)
+            others = [(server, workload, label + report.OTHER) for server, workload, label in others]
+            cases = [case for pair in zip(cases, others) for case in pair]
+        return self.rounds([self.nginx(access_log=True), *cases], payment.PATH, rounds=7)
 
-    def seconds(self, scenario):
-        """Returns the duration of one run."""
-        seconds = self.options.seconds or (1 if scenario in EXTRA_ROUNDS else 2 if scenario in SHORT_SCENARIOS else 3)
-        return min(seconds, MAX_SECONDS.get(scenario, seconds))
+    def latency(self):
+        upstream = Server("upstream", self.testbed.upstream, self.testbed.upstream_port)
+        cases = [(upstream, "first", "no proxy"), self.nginx(access_log=True), *self.payment_cases]
+        return self.rounds(cases, payment.PATH, connections=1)
 
-    def cases(self, scenario):
-        """Returns a scenario's cases as (server, workload, label)."""
-        selected = QUICK_CASES.get(scenario) if self.options.quick else None
-        cases = [(self.nginx, "unprotected", "nginx")]
-        # HAProxy performs like nginx, so the other scenarios omit it.
-        if scenario in ("32", "h2") and not selected:
-            cases.append((self.haproxy, "unprotected", "HAProxy"))
-        if scenario == "1":
-            cases.append((report.DirectUpstream(self.testbed), "unprotected", "upstream, direct"))
-        for workload in report.WORKLOADS:
-            if workload == "conflict" and scenario in MAX_SECONDS:
-                continue
-            for store in ("memory",) if workload == "unprotected" else STORES:
-                label = report.case_label(workload, store)
-                if selected and label not in selected:
-                    continue
-                cases.append((self.proxies[store], workload, f"oncegate, {label}"))
-                if self.comparison_proxies:
-                    cases.append((self.comparison_proxies[store], workload, f"oncegate, {label} (other)"))
-                if scenario in ("32", "1", "256") and workload != "conflict" and store in self.minimal:
-                    cases.append((self.minimal[store], workload, f"minimal proxy, {label}"))
-        return cases
-
-    def measure(self, scenario):
-        if scenario in ("32", "1", "256"):
-            self.rounds(scenario, self.cases(scenario), "/200", int(scenario))
-            if scenario == "1":
-                self.results["ping"] = report.ping(self.testbed.redis_port)
-        elif scenario in ("64k", "1m"):
-            self.rounds(scenario, self.cases(scenario), f"/large/{scenario}", 32)
-        elif scenario == "h2":
-            self.rounds(scenario, self.cases(scenario), "/200", 32, h2=True)
-        elif scenario == "cores":
-            self.cores()
-        elif scenario == "small":
-            self.small()
-        elif scenario == "idle":
-            self.results["idle"] = measure_idle_memory(self.testbed, log_progress)
-        else:
-            app = apps.prepare(scenario, self.testbed, self.options.target, log_progress)
-            if app:
-                self.rounds(scenario, apps.cases(app, self.testbed), "/", 32)
-
-    def cores(self):
-        """Measures oncegate with its default of one worker per core."""
-        cases = [(self.nginx, "unprotected", "nginx")]
-        for store in ("redis", "embedded"):
-            proxy = self.testbed.oncegate(store, workers=str(os.cpu_count()))
-            cases += [
-                (proxy, workload, f"oncegate, {report.case_label(workload, store)}") for workload in ("first", "replay")
-            ]
-        cases.append((proxy, "unprotected", "oncegate, unprotected"))
-        self.rounds("cores", cases, "/200", 32)
-        for proxy in {case[0] for case in cases[1:]}:
-            self.testbed.stop(proxy.process)
+    def middleware(self):
+        return self.rounds(apps.cases(self.testbed, self.options.target), payment.PATH)
 
     def small(self):
-        """Measures how much 1 MiB replays slow down small first executions."""
-        proxy = self.proxies["redis"]
-        baseline = [(proxy, "first", "no other traffic")]
-        self.rounds("small", baseline, "/200", 8)
-        with self.runner.in_background(proxy, "/large/1m", 4):
-            self.rounds("small", [(proxy, "first", "during 1 MiB replays")], "/200", 8)
+        cases = [
+            self.nginx(),
+            (self.testbed.haproxy(), "first", "HAProxy"),
+            (self.default_proxies["Redis"], "unprotected", "oncegate, no key"),
+            *cases_of(self.default_proxies, "first"),
+            *cases_of({"Redis": self.default_proxies["Redis"]}, "replay"),
+        ]
+        return self.rounds(cases, "/200")
+
+    def idle(self):
+        return measure_idle_memory(self.testbed, log_progress)
+
+    def large(self):
+        return self.rounds([self.nginx(), *cases_of(self.default_proxies, "first")], "/large/64k")
+
+    def sizes(self):
+        return measure_record_sizes(self.options.binary)
+
+    def rounds(self, cases, path, connections=CONNECTIONS, rounds=3):
+        """Warms up, then runs every case once per round, so that background noise affects all cases equally."""
+        for server, workload, _ in cases:
+            self.runner.run(server, workload, path, connections, 1)
+
+        results = {label: [] for _, _, label in cases}
+        for _ in range(self.options.rounds or rounds):
+            for server, workload, label in cases:
+                results[label].append(self.runner.run(server, workload, path, connections, self.options.seconds))
+        return results
+
+    def nginx(self, access_log=False):
+        return self.testbed.plain_nginx(access_log), "first", "nginx"
+
+    @functools.cached_property
+    def default_proxies(self):
+        return {"Redis": self.testbed.oncegate("redis"), "embedded": self.testbed.oncegate("embedded")}
+
+    @functools.cached_property
+    def postgres(self):
+        return Postgres(self.testbed)
+
+    @functools.cached_property
+    def payment_cases(self):
+        return self.start_payment_cases(self.options.binary)
+
+    def start_payment_cases(self, binary):
+        """Starts the instances together, because each one waits for ten seconds on an empty Redis."""
+        urls = {
+            "Redis": self.testbed.new_redis_url(),
+            "PostgreSQL": self.postgres.new_url(),
+            "embedded": self.testbed.new_embedded_url(),
+        }
+        start = functools.partial(self.testbed.tutorial, binary=binary)
+        with concurrent.futures.ThreadPoolExecutor() as pool:
+            with_jwt = pool.submit(start, self.testbed.new_redis_url(), jwt=True)
+            proxies = dict(zip(urls, pool.map(start, urls.values())))
+        proxies["PostgreSQL"].store = self.postgres
+        return cases_of({**proxies, "Redis, `jwt:sub`": with_jwt.result()}, "first") + cases_of(proxies, "replay")
 
 
 def main():
     parser = argparse.ArgumentParser(prog="benches/run")
-    parser.add_argument("--quick", action="store_true")
-    parser.add_argument("--only", type=lambda text: text.split(","))
+    parser.add_argument("--only", type=lambda text: text.split(","), default=SCENARIOS)
     parser.add_argument("--rounds", type=int)
-    parser.add_argument("--seconds", type=int)
-    parser.add_argument("--binary", required=True)
+    parser.add_argument("--seconds", type=int, default=1)
+    parser.add_argument("--binary", required=True, type=os.path.abspath)
     parser.add_argument("--build", default="custom binary", help="description of the binary, for the report")
     parser.add_argument("--against", type=os.path.abspath)
     parser.add_argument("--against-build", default="another custom binary", help="description of the second binary")
     parser.add_argument("--target", required=True)
-    parser.add_argument("--h2-load", required=True)
-    parser.add_argument("--minimal-proxy", required=True)
     options = parser.parse_args()
-    scenarios = options.only or (QUICK_SCENARIOS if options.quick else SCENARIOS)
-    if unknown := set(scenarios) - set(SCENARIOS):
+    if unknown := set(options.only) - {*SCENARIOS, "sizes"}:
         parser.error(f"unknown scenarios: {', '.join(sorted(unknown))}")
-    binary = os.path.abspath(options.binary)
-    started = time.monotonic()
-    # The system temporary directory may be a tmpfs, which would make syncs free.
-    with tempfile.TemporaryDirectory(prefix="bench-", dir=options.target) as directory:
-        os.chmod(directory, 0o755)
-        testbed = Testbed(directory, binary, options.h2_load, options.minimal_proxy)
-        try:
-            benchmark = Benchmark(options, testbed)
-            for scenario in scenarios:
-                try:
-                    benchmark.measure(scenario)
-                except BenchmarkError as error:
-                    # Continue with the remaining scenarios.
-                    log_progress(f"{scenario}: {error}")
-                    benchmark.results.setdefault("failed", []).append(scenario)
-            sync_us = report.median_sync_time(directory)
-        finally:
-            testbed.close()
-    text = report.render(benchmark.results, options, sync_us, time.monotonic() - started)
+
+    started, results, failed = time.monotonic(), {}, []
+    # /tmp may be a tmpfs, which would make syncs free.
+    with temporary_testbed(options.binary, parent="/var/tmp") as testbed:
+        sync_us = report.median_sync_time(testbed.directory)
+        benchmark = Benchmark(options, testbed)
+        for scenario in options.only:
+            log_progress(f"{time.monotonic() - started:3.0f} s: {scenario}")
+            try:
+                results[scenario] = getattr(benchmark, scenario)()
+            except BenchmarkError as error:
+                log_progress(f"{scenario}: {error}")
+                failed.append(scenario)
+
+    text = report.render(results, failed, options, sync_us, time.monotonic() - started)
     print(text)
-    if scenarios == SCENARIOS:
-        with open(os.path.join(os.path.dirname(__file__), "..", "..", "RESULTS.md"), "w") as file:
-            file.write(text)
-    return 1 if "failed" in benchmark.results else 0
+    if options.only == SCENARIOS:
+        (Path(__file__).resolve().parents[2] / "RESULTS.md").write_text(text, encoding="utf-8")
+    return 1 if failed else 0
 
 
 sys.exit(main())

@@ -3,32 +3,40 @@
 import os
 import subprocess
 
-from .processes import free_port
-from .report import WORKLOADS
+from . import payment
+from .processes import BenchmarkError, free_port
 from .testbed import Server
 
 APPS_DIR = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "apps")
 
 
-def prepare(language, testbed, target, log_progress):
-    """Installs the app under `target` and starts it with and without middleware. Returns None if installation fails."""
+def cases(testbed, target):
+    """Installs the apps under `target`, starts them, and returns (server, workload, label) cases."""
     directory = os.path.join(target, "bench-apps")
     os.makedirs(directory, exist_ok=True)
-    try:
-        command, env = (python if language == "python" else node)(directory)
-    except (OSError, subprocess.CalledProcessError) as error:
-        log_progress(f"skipping {language}: {error} {getattr(error, 'stderr', '') or ''}")
-        return None
-    app = {}
-    for kind in ("bare", "middleware"):
-        port = free_port()
-        redis = "" if kind == "bare" else f"redis://127.0.0.1:{testbed.redis_port}/1"
-        process = testbed.start(
-            command(port), f"{language}-{kind}", port, {**env, "PORT": str(port), "IDEMPOTENCY_REDIS": redis}
-        )
-        app[kind] = Server(language, process, port)
-        app[kind].uses_shared_upstream = False
-    return app
+    store_url, servers = testbed.new_redis_url(), {}
+    for language, install in {"Python": python, "Node": node}.items():
+        try:
+            app = install(directory)
+        except (OSError, subprocess.CalledProcessError) as error:
+            raise BenchmarkError(f"cannot install the {language} app: {error} {getattr(error, 'stderr', '')}") from None
+
+        bare = start(testbed, language, *app, redis_url="")
+        proxy = testbed.tutorial(store_url, upstream=bare.port)
+        proxy.uses_shared_upstream, proxy.extra_processes = False, [bare.process]
+        servers[f"{language}, unprotected"] = bare
+        servers[f"{language}, with middleware"] = start(testbed, language, *app, redis_url=testbed.new_redis_url())
+        servers[f"{language}, behind oncegate"] = proxy
+    return [(server, "first", label) for label, server in servers.items()]
+
+
+def start(testbed, language, command, env, redis_url):
+    """Starts an app, which uses its middleware unless `redis_url` is empty."""
+    port = free_port()
+    env = {**env, "PORT": str(port), "IDEMPOTENCY_REDIS": redis_url, "RESPONSE_BODY": payment.RESPONSE_BODY.decode()}
+    server = Server(language, testbed.start(command(port), f"{language}-{port}", port, env), port)
+    server.uses_shared_upstream = False
+    return server
 
 
 def install_python(directory):
@@ -77,14 +85,3 @@ def node(directory):
 
 def run(*command, cwd=None):
     subprocess.run(command, cwd=cwd, check=True, capture_output=True, text=True)
-
-
-def cases(app, testbed):
-    """Returns (server, workload, label) cases. The bare app is first because it is the baseline."""
-    proxy = testbed.oncegate("redis", upstream=app["bare"].port)
-    proxy.uses_shared_upstream, proxy.extra_processes = False, [app["bare"].process]
-    result = [(app["bare"], "unprotected", "bare app")]
-    for workload in ("first", "replay"):
-        result.append((app["middleware"], workload, f"with middleware, {WORKLOADS[workload]}"))
-        result.append((proxy, workload, f"behind oncegate, {WORKLOADS[workload]}"))
-    return result

@@ -1,17 +1,14 @@
--- A wrk script that sends 100-byte POST requests and prints the result as one line of JSON.
+-- A wrk script that repeats a request and prints the result as one line of JSON.
 --
--- Usage: wrk ... -- HOST PATH KEYS PREFIX [CONNECTIONS]
+-- Usage: wrk ... -- HEAD BODY KEYS PREFIX [CONNECTIONS]
+-- HEAD is the request line and the headers, each with its CRLF. A key is PREFIX and twelve digits.
 -- KEYS is "none", "new" (a new key per request) or the number of keys to cycle through.
 -- With CONNECTIONS, the first requests are staggered at five per millisecond.
 
-local body = '{"amount":1999,"currency":"EUR","reference":"order-000000000001","note":"one hundred bytes of json"}'
-local head, keys, prefix, sent
+local head, body, keys, prefix, sent
 
 function init(args)
-    local host, path = args[1], args[2]
-    keys, prefix, sent = args[3], args[4], 0
-    head = "POST " .. path .. " HTTP/1.1\r\nHost: " .. host
-        .. "\r\nAuthorization: Bearer 0123456789abcdef\r\nContent-Type: application/json\r\nContent-Length: " .. #body .. "\r\n"
+    head, body, keys, prefix, sent = args[1], args[2], args[3], args[4], 0
     if keys ~= "none" and keys ~= "new" then
         keys = tonumber(keys)
     end
@@ -25,16 +22,13 @@ function init(args)
     end
 end
 
-local tail = "\r\n\r\n" .. body
-
 function request()
     sent = sent + 1
     if keys == "none" then
         return head .. "\r\n" .. body
-    elseif keys == "new" then
-        return head .. "Idempotency-Key: " .. prefix .. sent .. tail
     end
-    return head .. "Idempotency-Key: " .. prefix .. (sent % keys) .. tail
+    local number = keys == "new" and sent or sent % keys
+    return head .. string.format("Idempotency-Key: %s%012d\r\n\r\n", prefix, number) .. body
 end
 
 function done(summary, latency, requests)

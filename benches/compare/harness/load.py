@@ -1,6 +1,5 @@
 """Runs a load generator against one server and measures the result."""
 
-import contextlib
 import http.client
 import json
 import os
@@ -8,9 +7,10 @@ import re
 import subprocess
 import threading
 import time
-import urllib.request
+import uuid
 from dataclasses import dataclass
 
+from . import payment
 from .processes import BenchmarkError
 
 LUA = os.path.join(os.path.dirname(__file__), "load.lua")
@@ -28,48 +28,44 @@ class Measurement:
     p50: float  # microseconds
     p99: float
     cpu: float  # server CPU, microseconds per request
-    redis: float  # Redis CPU, microseconds per request
+    store: float  # CPU of Redis or PostgreSQL, microseconds per request
     memory: int  # resident, in bytes
-    connections: float  # new connections to the nginx upstream per 100 requests
 
 
 class LoadRunner:
     """Runs workloads against the servers of a testbed."""
 
     def __init__(self, testbed):
-        self.testbed, self.prefixes, self.primed = testbed, 0, {}
-        self.status_queries = 0
+        self.testbed, self.primed = testbed, {}
 
     def prefix(self):
-        # A unique prefix keeps the keys of different runs apart.
-        self.prefixes += 1
-        return f"8e03978e-40d5-43e8-{os.getpid():06d}-{self.prefixes:04d}-"
+        """Returns a random UUID without its last twelve digits, which keeps the keys of different runs apart."""
+        return str(uuid.uuid4())[:-12]
 
-    def run(self, server, workload, path, connections, seconds, h2=False):
+    def run(self, server, workload, path, connections, seconds):
         """Runs one workload: "unprotected", "first", "replay" or "conflict"."""
-        before, prefix, keys, held = self.upstream_counts(), self.prefix(), "none", None
+        prefix, keys, held = self.prefix(), "none", None
         if workload == "first":
             keys = "new"
         elif workload == "replay":
             prefix, keys = self.prime(server, path), str(REPLAY_KEYS)
-            before = self.upstream_counts()
         elif workload == "conflict":
             keys, path = "1", "/held"
             held = threading.Thread(target=self.hold, args=(server, prefix), daemon=True)
             held.start()
             self.testbed.upstream.wait_until(lambda: self.testbed.blocking_upstream.held, "receive the blocked request")
-            before = self.upstream_counts()
-        counted = [server.process, self.testbed.redis] + getattr(server, "extra_processes", [])
+        before = self.testbed.upstream_requests()
+        counted = [server.process, server.store or self.testbed.redis] + getattr(server, "extra_processes", [])
         cpu = [process.cpu() for process in counted]
-        result = (self.h2_load if h2 else self.wrk)(server, path, keys, prefix, connections, seconds)
+        result = self.wrk(server, path, keys, prefix, connections, seconds)
         spent = [process.cpu() - start for process, start in zip(counted, cpu)]
         memory = server.process.memory()
-        accepted, executed = (end - start for start, end in zip(before, self.upstream_counts()))
+        executed = self.testbed.upstream_requests() - before
         if held:
             self.testbed.blocking_upstream.close_all()
             held.join(10)
         # wrk does not count requests still in flight when it exits, but the upstream does.
-        self.validate(server, workload, result, executed, 0 if h2 else 2 * connections + 2)
+        self.validate(server, workload, result, executed, 2 * connections + 2)
         requests = result["requests"]
         return Measurement(
             requests / result["us"] * 1e6,
@@ -78,19 +74,7 @@ class LoadRunner:
             (spent[0] + sum(spent[2:])) / requests / 1e3,
             spent[1] / requests / 1e3,
             memory,
-            accepted / requests * 100,
         )
-
-    @contextlib.contextmanager
-    def in_background(self, server, path, connections):
-        """Sends replay traffic for the duration of the `with` block."""
-        keys, prefix = str(REPLAY_KEYS), self.prime(server, path)
-        load = subprocess.Popen(self.command(server, path, keys, prefix, connections, 600), stdout=subprocess.DEVNULL)
-        try:
-            yield
-        finally:
-            load.kill()
-            load.wait()
 
     def validate(self, server, workload, result, executed, uncounted):
         """Raises if the statuses or the upstream request count do not match the workload."""
@@ -113,13 +97,10 @@ class LoadRunner:
     def command(server, path, keys, prefix, connections, seconds):
         address = f"127.0.0.1:{server.port}"
         options = ["-t1", f"-c{connections}", f"-d{seconds}s", "--timeout", "30s", "-s", LUA]
-        return ["wrk", *options, f"http://{address}", "--", address, path, keys, prefix]
-
-    def h2_load(self, server, path, keys, prefix, streams, seconds):
-        """Sends load over concurrent streams of one HTTP/2 connection."""
-        return run_load_generator(
-            [self.testbed.h2_load, f"127.0.0.1:{server.h2}", path, keys, prefix, str(streams), str(seconds)]
-        )
+        headers, body = request_for(path)
+        headers = {"Host": address, "Content-Length": len(body), **headers}
+        head = f"POST {path} HTTP/1.1\r\n" + "".join(f"{name}: {value}\r\n" for name, value in headers.items())
+        return ["wrk", *options, f"http://{address}", "--", head, body, keys, prefix]
 
     def prime(self, server, path):
         """Stores the responses to replay, unless that was done recently. Returns their key prefix."""
@@ -128,21 +109,19 @@ class LoadRunner:
         if time.monotonic() - primed_at > 15:
             prefix = self.prefix()
             for key in range(REPLAY_KEYS):
-                status = post(server.port, path, f"{prefix}{key}")
-                if status != 200:
+                status = post(server.port, path, f"{prefix}{key:012}")
+                if status not in (200, 201):
                     raise BenchmarkError(f"{server.name}: {path} returned status {status}")
             self.primed[(server.port, path)] = (time.monotonic(), prefix)
         return prefix
 
     def hold(self, server, prefix):
-        post(server.port, "/held", f"{prefix}0")
+        post(server.port, "/held", f"{prefix}{0:012}")
 
-    def upstream_counts(self):
-        """Returns the upstream's connection and request counts, excluding these status queries."""
-        self.status_queries += 1
-        with urllib.request.urlopen(f"http://127.0.0.1:{self.testbed.upstream_port}/status") as status:
-            counts = re.search(r"(\d+) \d+ (\d+)", status.read().decode()).groups()
-        return [int(count) - self.status_queries for count in counts]
+
+def request_for(path):
+    """Returns the headers and the body to send: the usual payment on its path, and otherwise the small request."""
+    return (payment.HEADERS, payment.BODY) if path == payment.PATH else (HEADERS, BODY)
 
 
 def run_load_generator(command):
@@ -155,9 +134,10 @@ def run_load_generator(command):
 
 
 def post(port, path, key):
+    headers, body = request_for(path)
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=60)
     try:
-        connection.request("POST", path, BODY, {**HEADERS, "Idempotency-Key": key})
+        connection.request("POST", path, body, {**headers, "Idempotency-Key": key})
         response = connection.getresponse()
         response.read()
         return response.status

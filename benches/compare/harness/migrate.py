@@ -88,8 +88,8 @@ def migrate(testbed, source, destination, records):
 
 def check_replay(load, destination, path):
     with destination.running() as server:
-        _, before = load.upstream_counts()
-        if post(server.port, path, KEY) != 200 or load.upstream_counts()[1] != before:
+        before = load.testbed.upstream_requests()
+        if post(server.port, path, KEY) != 200 or load.testbed.upstream_requests() != before:
             raise BenchmarkError("the copied record was not replayed")
 
 

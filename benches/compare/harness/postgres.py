@@ -17,8 +17,8 @@ import time
 import urllib.request
 
 from .load import BODY, HEADERS, LoadRunner, post, run_load_generator
-from .processes import BenchmarkError, free_port, returns_200, version
-from .testbed import Server, Testbed, enable_connection_reuse
+from .processes import BenchmarkError, free_port, version
+from .testbed import Testbed
 
 CONNECTIONS = 32
 FLOOD_CONNECTIONS = 1000
@@ -96,14 +96,20 @@ class Postgres:
     def sql(self, *statements):
         return run([f"{self.programs}/psql", "-XAtq", *self.login, *(f"--command={text}" for text in statements)])
 
+    def new_url(self):
+        """Creates a database, and returns its URL."""
+        name = f"bench_{os.urandom(4).hex()}"
+        self.sql(f"CREATE DATABASE {name}")
+        return f"postgres://postgres@127.0.0.1:{self.port}/{name}"
+
     def cpu(self):
-        """Returns the server's CPU time in microseconds, including that of the sessions that have ended."""
+        """Returns the server's CPU time in nanoseconds, including that of the sessions that have ended."""
         ticks = 0
         for pid in self.process.pids():
             with contextlib.suppress(OSError), open(f"/proc/{pid}/stat") as stat:
                 # utime, stime, cutime and cstime; see proc_pid_stat(5).
                 ticks += sum(map(int, stat.read().rsplit(")", 1)[1].split()[11:15]))
-        return ticks * 1e6 / os.sysconf("SC_CLK_TCK")
+        return ticks * 1e9 / os.sysconf("SC_CLK_TCK")
 
     def cost(self, table, work):
         """Calls `work`, and returns the CPU microseconds for each row that it adds to `table`."""
@@ -111,7 +117,7 @@ class Postgres:
         rows, cpu = int(self.sql(count_query)), self.cpu()
         work()
         cpu = self.cpu() - cpu
-        return cpu / (int(self.sql(count_query)) - rows)
+        return cpu / 1e3 / (int(self.sql(count_query)) - rows)
 
     def pgbench(self, script, seconds):
         options = ["--no-vacuum", "--protocol=prepared", f"--client={CONNECTIONS}", f"--time={seconds}"]
@@ -130,13 +136,7 @@ def start_oncegate(testbed, postgres, retention="24h", timeout="2s", binary=None
     port, admin = free_port(), free_port()
     ports = {"port": port, "admin": admin, "upstream": testbed.upstream_port, "postgres": postgres.port}
     text = CONFIG.format(token=TOKEN, retention=retention, timeout=timeout, database=database, **ports)
-    command = [binary or testbed.binary, "run", "--config", testbed.write(f"oncegate-{port}.toml", text)]
-    process = testbed.start(command, "oncegate", port, {"TOKIO_WORKER_THREADS": "1"})
-    process.wait_until(lambda: returns_200(f"http://127.0.0.1:{admin}/readyz"), "become ready")
-    enable_connection_reuse(port)
-    server = Server("oncegate", process, port)
-    server.admin = admin
-    return server
+    return testbed.start_oncegate("oncegate", text, port, admin, binary)
 
 
 def create_unknown_records(testbed, server):
@@ -262,10 +262,10 @@ def measure_growth(testbed, postgres, load, options):
 
 
 @contextlib.contextmanager
-def temporary_testbed(binary):
+def temporary_testbed(binary, parent=None):
     """Yields a testbed that can run PostgreSQL. Stops its servers afterwards, and exits on a BenchmarkError."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
-    with tempfile.TemporaryDirectory(prefix="oncegate-bench-") as directory:
+    with tempfile.TemporaryDirectory(prefix="oncegate-bench-", dir=parent) as directory:
         # nginx and PostgreSQL do not run as root.
         os.chmod(directory, 0o755)
         testbed = Testbed(directory, binary)

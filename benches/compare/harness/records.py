@@ -124,7 +124,7 @@ class Growth(LoadRunner):
         self.store = store
         self.server = testbed.oncegate(store.url, timeout="5s", lease="20s")
         self.server.name = store.name
-        _, self.earlier_requests = self.upstream_counts()
+        self.earlier_requests = testbed.upstream_requests()
 
     def measure(self, records, seconds):
         """Yields a name and a sample for the empty, the half-full, the full and the expiring store."""
@@ -180,7 +180,7 @@ class Growth(LoadRunner):
 
     def written(self):
         """Every request that reaches the upstream has a record."""
-        return self.upstream_counts()[1] - self.earlier_requests
+        return self.testbed.upstream_requests() - self.earlier_requests
 
     def set_retention(self, seconds):
         """Reloads the instance, because a restart would hide any growth of its memory."""

@@ -20,7 +20,7 @@ REPORT_PATH = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..
 COLUMNS = {
     "requests/s": lambda results: f"{median(results, 'rate'):,.0f}",
     "CPU µs per request": lambda results: f"{median(results, 'cpu'):.1f}",
-    "Redis CPU µs per request": lambda results: f"{median(results, 'redis'):.1f}",
+    "Redis CPU µs per request": lambda results: f"{median(results, 'store'):.1f}",
     "p50 µs": lambda results: f"{median(results, 'p50'):,.0f}",
     "p99 µs": lambda results: f"{median(results, 'p99'):,.0f}",
     "memory MiB": lambda results: f"{median(results, 'memory') / 2**20:.0f}",

@@ -1,11 +1,16 @@
 """Starts the servers for a benchmark: the upstream, Redis, nginx, HAProxy and oncegate."""
 
+import base64
+import itertools
 import os
+import re
 import resource
 import socket
 import threading
 import time
+import urllib.request
 
+from . import payment
 from .processes import Process, returns_200, free_port
 
 SIZES = {"200": 200, "64k": 64 << 10, "1m": 1 << 20}
@@ -34,7 +39,7 @@ worker_processes 1; daemon off; pid {directory}/{name}.pid; error_log {directory
 worker_rlimit_nofile {files};
 events {{ worker_connections {connections}; }}
 http {{
-  access_log off; keepalive_requests 1000000000; keepalive_timeout 3600s; http2_max_requests 1000000000;
+  access_log off; keepalive_requests 1000000000; keepalive_timeout 3600s;
   client_body_temp_path {directory}/{name}-1; proxy_temp_path {directory}/{name}-2;
   fastcgi_temp_path {directory}/{name}-3;
   uwsgi_temp_path {directory}/{name}-4; scgi_temp_path {directory}/{name}-5;
@@ -44,9 +49,12 @@ http {{
 
 NGINX_UPSTREAM = """
   default_type application/json; sendfile on; tcp_nopush on; open_file_cache max=100; open_file_cache_valid 1h;
+  log_format newline "";
   server {{
     listen 127.0.0.1:{port} backlog=16384; root {directory}/files;
     location = /status {{ stub_status; }}
+    location = /health {{ access_log {health_log} newline; return 200; }}
+    {payment}
     location = /held {{ proxy_pass http://127.0.0.1:{blocking_upstream}; proxy_read_timeout 10m; }}
     location = /200 {{ return 200 "{body}"; }}
     # nginx rejects a POST to a static file. Serve the file anyway.
@@ -57,13 +65,22 @@ NGINX_UPSTREAM = """
 NGINX_PROXY = """
   upstream api {{ server 127.0.0.1:{upstream}; keepalive 512; keepalive_requests 1000000000; keepalive_timeout 3600s; }}
   server {{
-    listen 127.0.0.1:{port} backlog=16384; listen 127.0.0.1:{h2} http2;
+    listen 127.0.0.1:{port} backlog=16384;
+    access_log {access_log};
     location / {{
       proxy_pass http://api; proxy_http_version 1.1; proxy_set_header Connection "";
       proxy_set_header Host $host; proxy_set_header X-Forwarded-For $remote_addr;
       proxy_buffer_size 16k; proxy_buffers 64 32k; proxy_max_temp_file_size 0;
     }}
   }}
+"""
+
+# The fields of oncegate's access log that nginx has. It writes each line at once, which is its default.
+NGINX_LOG_FORMAT = """
+  log_format json escape=json '{"timestamp":"$time_iso8601","client":"$http_x_forwarded_for",'
+    '"method":"$request_method","path":"$uri","status":$status,"duration":$request_time,'
+    '"upstream":"$upstream_response_time","bytes":$body_bytes_sent,"trace":"$http_traceparent",'
+    '"request_id":"$http_x_request_id"}';
 """
 
 HAPROXY_CONFIG = """
@@ -82,7 +99,6 @@ defaults
   http-reuse always
 frontend clients
   bind 127.0.0.1:{port} backlog 16384
-  bind 127.0.0.1:{h2} proto h2
   default_backend api
 backend api
   server api 127.0.0.1:{upstream} pool-max-conn -1
@@ -132,17 +148,22 @@ def enable_connection_reuse(port):
 class Server:
     """A server that receives load."""
 
-    def __init__(self, name, process, port, h2=None):
-        self.name, self.process, self.port, self.h2 = name, process, port, h2 or port
+    def __init__(self, name, process, port):
+        self.name, self.process, self.port = name, process, port
+        # The store whose CPU is measured, if it is not the testbed's Redis.
+        self.store = None
 
 
 class Testbed:
     """Owns all server processes of a run. Each has one worker unless stated otherwise."""
 
-    def __init__(self, directory, binary, h2_load=None, minimal_proxy=None):
-        """`binary` is the path to oncegate. `h2_load` and `minimal_proxy` are built from ../tools."""
-        self.directory, self.processes = directory, []
-        self.binary, self.h2_load, self.minimal_proxy = binary, h2_load, minimal_proxy
+    def __init__(self, directory, binary):
+        """`binary` is the path to oncegate."""
+        self.directory, self.binary, self.processes = directory, binary, []
+        self.redis_databases, self.status_queries = itertools.count(1), 0
+        self.health_log = os.path.join(directory, "health.log")
+        for name in ("oncegate.key", "oncegate-hash.key"):
+            self.write(name, base64.b64encode(os.urandom(32)).decode())
         self.blocking_upstream = BlockingUpstream()
         files = os.path.join(directory, "files", "large")
         os.makedirs(files)
@@ -154,6 +175,8 @@ class Testbed:
             port=self.upstream_port,
             directory=directory,
             blocking_upstream=self.blocking_upstream.port,
+            health_log=self.health_log,
+            payment=payment.nginx_location(),
             body='{\\"id\\":\\"' + "x" * 191 + '\\"}',
         )
         self.upstream = self.nginx("upstream", http_config, self.upstream_port)
@@ -196,54 +219,78 @@ class Testbed:
         )
         return self.start(["nginx", "-p", self.directory, "-c", file], name, port)
 
-    def plain_nginx(self, upstream=None):
-        port, h2 = free_port(), free_port()
-        http_config = NGINX_PROXY.format(port=port, h2=h2, upstream=upstream or self.upstream_port)
-        return Server("nginx", self.nginx(f"nginx-{port}", http_config, port), port, h2)
+    def upstream_requests(self):
+        """Returns the upstream's number of requests, excluding health checks and these queries."""
+        while True:
+            # Each health check logs one byte. One that arrives during the query may or may not be in the total.
+            health_checks = os.path.getsize(self.health_log)
+            self.status_queries += 1
+            with urllib.request.urlopen(f"http://127.0.0.1:{self.upstream_port}/status") as status:
+                total = int(re.search(r"\d+ \d+ (\d+)", status.read().decode())[1])
+            if health_checks == os.path.getsize(self.health_log):
+                return total - health_checks - self.status_queries
+
+    def plain_nginx(self, access_log=False):
+        port = free_port()
+        log = f"{self.directory}/access-{port}.log json" if access_log else "off"
+        http_config = NGINX_LOG_FORMAT + NGINX_PROXY.format(port=port, upstream=self.upstream_port, access_log=log)
+        return Server("nginx", self.nginx(f"nginx-{port}", http_config, port), port)
 
     def haproxy(self):
-        port, h2 = free_port(), free_port()
-        text = HAPROXY_CONFIG.format(port=port, h2=h2, upstream=self.upstream_port, connections=MAX_CONNECTIONS)
+        port = free_port()
+        text = HAPROXY_CONFIG.format(port=port, upstream=self.upstream_port, connections=MAX_CONNECTIONS)
         file = self.write(f"haproxy-{port}.conf", text)
-        return Server("HAProxy", self.start(["haproxy", "-f", file, "-db"], f"haproxy-{port}", port), port, h2)
+        return Server("HAProxy", self.start(["haproxy", "-f", file, "-db"], f"haproxy-{port}", port), port)
 
-    def oncegate(self, store, upstream=None, binary=None, workers="1", timeout="1s", lease="5s", defaults=""):
-        """Starts oncegate with the "memory", "redis" or "embedded" store, or with a store's URL."""
+    def new_redis_url(self):
+        """Returns an empty database. Instances with different scopes or keys cannot share one."""
+        return f"redis://127.0.0.1:{self.redis_port}/{next(self.redis_databases)}"
+
+    def new_embedded_url(self):
+        return f"file:{self.directory}/{os.urandom(4).hex()}.db"
+
+    def tutorial(self, store_url, upstream=None, binary=None, workers="1", jwt=False, encryption=True):
+        """Starts oncegate with the tutorial's file. The load generator takes the place of the load balancer."""
+        port, admin = free_port(), free_port()
+        env = {
+            "TOKIO_WORKER_THREADS": workers,
+            "ONCEGATE_LISTEN": f"127.0.0.1:{port}",
+            "ONCEGATE_TRUSTED_PROXIES": "127.0.0.1/32",
+            "ONCEGATE_UPSTREAM": f"http://127.0.0.1:{upstream or self.upstream_port}",
+            "ONCEGATE_STORE": store_url,
+        }
+        return self.start_oncegate(store_url, payment.configuration(admin, jwt, encryption), port, admin, binary, env)
+
+    def oncegate(self, store, timeout="1s", lease="5s", defaults=""):
+        """Starts oncegate without keys or an access log. `store` is "memory", "redis", "embedded" or a URL."""
         port, admin = free_port(), free_port()
         url = {
             "memory": "memory:",
-            # Another build may store its records differently.
-            "redis": f"redis://127.0.0.1:{self.redis_port}/{3 if binary else 0}",
-            "embedded": f"file:{self.directory}/{port}.db",
+            "redis": f"redis://127.0.0.1:{self.redis_port}/0",
+            "embedded": self.new_embedded_url(),
         }.get(store, store)
-        file = self.write(
-            f"oncegate-{port}.toml",
-            ONCEGATE_CONFIG.format(
-                port=port,
-                admin=admin,
-                upstream=upstream or self.upstream_port,
-                store=url,
-                connections=MAX_CONNECTIONS,
-                timeout=timeout,
-                lease=lease,
-                defaults=defaults,
-            ),
+        text = ONCEGATE_CONFIG.format(
+            port=port,
+            admin=admin,
+            upstream=self.upstream_port,
+            store=url,
+            connections=MAX_CONNECTIONS,
+            timeout=timeout,
+            lease=lease,
+            defaults=defaults,
         )
+        return self.start_oncegate(store, text, port, admin)
+
+    def start_oncegate(self, name, configuration, port, admin, binary=None, env=None):
+        file = self.write(f"oncegate-{port}.toml", configuration)
         arguments = [binary or self.binary, "run", "--config", file]
-        process = self.start(arguments, f"oncegate-{port}", port, {"TOKIO_WORKER_THREADS": workers})
+        process = self.start(arguments, f"oncegate-{port}", port, {"TOKIO_WORKER_THREADS": "1", **(env or {})})
         # The first instance on an empty Redis takes ten seconds to become ready.
         process.wait_until(lambda: returns_200(f"http://127.0.0.1:{admin}/readyz"), "become ready")
         enable_connection_reuse(port)
-        server = Server(store, process, port)
+        server = Server(name, process, port)
         server.admin, server.config = admin, file
         return server
-
-    def minimal(self, store):
-        """Starts the minimal proxy with the "memory" or "redis" store."""
-        port = free_port()
-        url = {"memory": "memory:", "redis": f"redis://127.0.0.1:{self.redis_port}/2"}[store]
-        arguments = [self.minimal_proxy, f"127.0.0.1:{port}", f"127.0.0.1:{self.upstream_port}", url]
-        return Server(f"minimal proxy, {store}", self.start(arguments, f"minimal-{port}", port), port)
 
     def write(self, name, text):
         file = os.path.join(self.directory, name)

@@ -1,21 +1,24 @@
-"""Sends typical load to an instrumented binary, so that docker/release can optimize it. Takes about a minute.
+"""Sends typical load to an instrumented binary, so that docker/release can optimize it. Takes about two minutes.
 
 Usage: python3 -m harness.train BINARY
 """
 
 import os
 import sys
+import uuid
 
-from .load import BODY, HEADERS, LoadRunner
-from .postgres import Postgres, run, start_oncegate, temporary_testbed
+from . import payment
+from .load import LoadRunner
+from .postgres import Postgres, run, temporary_testbed
 from .processes import BenchmarkError
 
 # Workload, path, connections and seconds. First executions cost the most, so they get the most weight.
-RUNS = [
-    ("first", "/200", 32, 6),
-    ("first", "/200", 1, 2),
+PAYMENT_RUNS = [("first", payment.PATH, 32, 6), ("first", payment.PATH, 1, 2), ("replay", payment.PATH, 32, 2)]
+# These have no encryption, so they also cover compression.
+OTHER_RUNS = [
+    ("first", payment.PATH, 32, 1),
     ("first", "/large/64k", 8, 1),
-    ("replay", "/200", 32, 2),
+    ("replay", payment.PATH, 32, 1),
     ("replay", "/large/64k", 8, 1),
     ("conflict", "/200", 8, 1),
     ("unprotected", "/200", 32, 1),
@@ -32,11 +35,14 @@ class TrainingRunner(LoadRunner):
             raise BenchmarkError(f"{server.name}, {workload}: no request got the expected status: {result}")
 
 
-def send_http2(testbed, server, key):
+def send_http2(testbed, server):
     """h2load cannot vary a header, so this sends one first execution and then replays."""
-    headers = [f"--header={name.lower()}: {value}" for name, value in {**HEADERS, "Idempotency-Key": key}.items()]
-    options = ["--duration=1", "--max-concurrent-streams=32", f"--data={testbed.write('body', BODY.decode())}"]
-    run(["h2load", *options, *headers, f"http://127.0.0.1:{server.port}/200"])
+    headers = {**payment.HEADERS, "Idempotency-Key": uuid.uuid4()}
+    # h2load sets these itself.
+    del headers["Host"], headers["Content-Length"]
+    options = ["--duration=1", "--max-concurrent-streams=32", f"--data={testbed.write('body', payment.BODY.decode())}"]
+    options += [f"--header={name.lower()}: {value}" for name, value in headers.items()]
+    run(["h2load", *options, f"http://127.0.0.1:{server.port}{payment.PATH}"])
 
 
 def train(testbed):
@@ -45,19 +51,17 @@ def train(testbed):
     def exercise(server, runs):
         for arguments in runs:
             load.run(server, *arguments)
-        send_http2(testbed, server, load.prefix())
+        send_http2(testbed, server)
         testbed.stop(server.process)
         if server.process.child.returncode != 0:
             raise BenchmarkError("oncegate did not exit normally, so it has not written its profile")
 
-    # An instrumented binary is slow, and build machines are often busy.
-    patient = {"timeout": "10s", "lease": "40s"}
+    for url in (testbed.new_redis_url(), testbed.new_embedded_url(), Postgres(testbed).new_url()):
+        exercise(testbed.tutorial(url), PAYMENT_RUNS)
+    exercise(testbed.tutorial(testbed.new_redis_url(), workers="2", jwt=True), PAYMENT_RUNS)
     for store in ("redis", "embedded"):
-        exercise(testbed.oncegate(store, **patient), RUNS)
-    exercise(start_oncegate(testbed, Postgres(testbed)), [entry for entry in RUNS if entry[0] in ("first", "replay")])
-    # The other instances have one worker and log only errors. Most deployments differ in both.
-    os.environ["ONCEGATE_LOG"] = "info"
-    exercise(testbed.oncegate("memory", workers="2", **patient), [("first", "/200", 32, 2), ("replay", "/200", 32, 1)])
+        # An instrumented binary is slow, and build machines are often busy.
+        exercise(testbed.oncegate(store, timeout="10s", lease="40s"), OTHER_RUNS)
 
 
 def main():

@@ -1,0 +1,42 @@
+"""The usual payment that benches/payment defines: its request, its response and the tutorial's file."""
+
+import re
+from pathlib import Path
+
+DIRECTORY = Path(__file__).resolve().parents[2] / "payment"
+
+JWT_SECTION = f"""
+[jwt]
+jwks = "file:{DIRECTORY / "jwks.json"}"
+issuer = "https://idp.example/"
+audience = ["payments"]
+"""
+
+
+def read_message(name):
+    """Returns the path or the status, the headers and the body of an HTTP message."""
+    head, body = (DIRECTORY / name).read_text().split("\n\n")
+    first_line, *headers = head.splitlines()
+    return first_line.split()[1], dict(line.split(": ", 1) for line in headers), body.rstrip().encode()
+
+
+PATH, HEADERS, BODY = read_message("request.http")
+STATUS, RESPONSE_HEADERS, RESPONSE_BODY = read_message("response.http")
+
+
+def nginx_location():
+    """Returns the `location` block with which nginx sends the response."""
+    set_by_nginx = ("Server", "Date", "Content-Type", "Content-Length")
+    headers = [f"add_header {name} '{value}';" for name, value in RESPONSE_HEADERS.items() if name not in set_by_nginx]
+    return f"location = {PATH} {{ {' '.join(headers)} return {STATUS} '{RESPONSE_BODY.decode()}'; }}"
+
+
+def configuration(admin_port, jwt, encryption):
+    """Returns the tutorial's file, with timeouts that a machine at full load can meet."""
+    text = (DIRECTORY / "oncegate.toml").read_text()
+    text = text.replace("[store]", '[store]\ntimeout = "10s"').replace("[defaults]", '[defaults]\nlease = "40s"')
+    if jwt:
+        text = re.sub(r"(?m)^scope = .*", 'scope = ["jwt:sub"]', text) + JWT_SECTION
+    if not encryption:
+        text = re.sub(r"(?m)^encryption_key = .*", "", text)
+    return f'admin.listen = "127.0.0.1:{admin_port}"\n{text}'
