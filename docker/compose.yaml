@@ -97,6 +97,7 @@ services:
       - "yes"
       - --appendfsync
       - always
+      # This holds about 60,000 payments. See "Sizing" in docs/guides/redis.md.
       - --maxmemory
       - 256mb
       - --maxmemory-policy
