@@ -13,6 +13,7 @@ use crate::{
     Result,
     client::Client,
     idle::IdleWaiter,
+    payment,
     profiler::Profiler,
     upstream::Upstream,
     workload::{BATCHES, Store, Workload},
@@ -38,20 +39,23 @@ struct BatchProfile {
 impl Runner<'_> {
     /// Returns the instructions per request in a typical batch of `workload`.
     pub(crate) fn count(&self, workload: Workload) -> Result<u64> {
-        let upstream = Upstream::start()?;
+        let upstream = Upstream::start(workload.response())?;
         let config_file = self.directory.join("oncegate.toml");
-        let configuration = self.configuration(workload.store, &upstream) + &workload.routes();
+        let configuration = self.configuration(workload, &upstream) + &workload.routes();
         fs::write(&config_file, configuration)?;
 
         let output = tempfile::tempdir_in(self.directory)?;
         let profile_prefix = output.path().join("callgrind");
-        let mut proxy = start_proxy(&config_file, &profile_prefix)?;
+        let log_file = output.path().join("log");
+        let mut proxy = start_proxy(&config_file, &profile_prefix, &log_file)?;
 
         // This closes the proxy's stdin when it returns, which stops the proxy.
         let workload_result = run_workload(&mut proxy, workload, &upstream);
         let exit_result = wait_for_exit(&mut proxy);
-        workload_result?;
-        exit_result?;
+        if let Err(error) = workload_result.and(exit_result) {
+            eprint!("{}", fs::read_to_string(&log_file)?);
+            return Err(error);
+        }
 
         let batch = typical_batch(&profile_prefix)?;
         if let Some(directory) = self.profiles {
@@ -61,11 +65,15 @@ impl Runner<'_> {
         Ok(batch.instructions / u64::from(workload.batch_requests()))
     }
 
-    fn configuration(&self, store: Store, upstream: &Upstream) -> String {
-        let url = match store {
+    fn configuration(&self, workload: Workload, upstream: &Upstream) -> String {
+        let url = match workload.store {
             Store::Memory => "memory:".to_owned(),
             Store::Redis => format!("redis+unix:{}", self.redis.display()),
         };
+        if workload.is_payment() {
+            return payment::configuration(upstream.address, &url);
+        }
+
         format!(
             "[server]\nlisten = \"127.0.0.1:0\"\n\
              [admin]\nlisten = \"127.0.0.1:0\"\n\
@@ -78,7 +86,7 @@ impl Runner<'_> {
     }
 }
 
-fn start_proxy(config_file: &Path, profile_prefix: &Path) -> Result<Child> {
+fn start_proxy(config_file: &Path, profile_prefix: &Path, log_file: &Path) -> Result<Child> {
     let proxy = Command::new("valgrind")
         .args(["--tool=callgrind", "--quiet"])
         .arg("--dump-before=*start_new_profile*")
@@ -91,6 +99,7 @@ fn start_proxy(config_file: &Path, profile_prefix: &Path) -> Result<Child> {
         .env("PATH", env::var_os("PATH").unwrap_or_default())
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
+        .stderr(fs::File::create(log_file)?)
         .spawn()
         .map_err(|error| format!("cannot start valgrind: {error}"))?;
     Ok(proxy)

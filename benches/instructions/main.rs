@@ -11,6 +11,7 @@ mod callgrind;
 mod client;
 mod format;
 mod idle;
+mod payment;
 mod profiler;
 mod proxy;
 mod ratios;
@@ -82,6 +83,7 @@ fn run(arguments: Vec<String>) -> Result<ExitCode> {
     }
     profiles.as_deref().map(fs::create_dir_all).transpose()?;
     let directory = tempfile::tempdir()?;
+    payment::write_keys(directory.path())?;
     let redis = redis::Redis::start(directory.path())?;
     let baseline = fs::read_to_string(BASELINE_PATH)
         .map_err(Into::into)

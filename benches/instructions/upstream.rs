@@ -1,4 +1,5 @@
-//! A stub API that returns a 200-byte body. Requests to `/held` block until they are released.
+//! A stub API that returns a fixed response. Requests to `/held` block until they are released.
+//! Health checks are not counted.
 
 use std::{
     io::{BufRead, BufReader, Read, Write},
@@ -12,6 +13,7 @@ use crate::{Result, client::header_value, idle::IdleWaiter};
 #[derive(Clone)]
 pub(crate) struct Upstream {
     pub(crate) address: SocketAddr,
+    response: String,
     state: Arc<(Mutex<State>, Condvar)>,
 }
 
@@ -24,16 +26,16 @@ struct State {
 }
 
 impl Upstream {
-    pub(crate) fn start() -> Result<Self> {
+    pub(crate) fn start(response: String) -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0")?;
         let upstream = Self {
             address: listener.local_addr()?,
+            response,
             state: Arc::default(),
         };
         let server = upstream.clone();
         thread::spawn(move || {
             for stream in listener.incoming().flatten() {
-                server.update(|state| state.connection_count += 1);
                 let server = server.clone();
                 // The thread exits when the proxy closes the connection.
                 thread::spawn(move || server.serve(stream));
@@ -87,12 +89,7 @@ impl Upstream {
     fn serve(&self, stream: TcpStream) -> Result<()> {
         stream.set_nodelay(true)?;
         let mut stream = BufReader::new(stream);
-        let response = format!(
-            "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\n\
-             Date: Tue, 01 Dec 2026 00:00:00 GMT\r\nServer: api\r\nContent-Length: 200\r\n\r\n\
-             {{\"id\":\"{}\"}}",
-            "x".repeat(191)
-        );
+        let mut is_new_connection = true;
         loop {
             let mut head = String::new();
             while !head.ends_with("\r\n\r\n") {
@@ -100,20 +97,29 @@ impl Upstream {
                     return Ok(());
                 }
             }
+            if head.starts_with("GET /health ") {
+                stream
+                    .get_mut()
+                    .write_all(b"HTTP/1.1 204 No Content\r\n\r\n")?;
+                continue;
+            }
+
             let length = header_value(&head, "content-length").map_or(Ok(0), str::parse)?;
             stream.read_exact(&mut vec![0; length])?;
             let (mut idle_waiter, mut released) = (None, 0);
             self.update(|state| {
                 (idle_waiter, released) = (state.idle_waiter, state.released);
                 state.request_count += 1;
+                state.connection_count += u32::from(is_new_connection);
             });
+            is_new_connection = false;
             if head.starts_with("POST /held ") {
                 self.wait(|state| state.released > released);
             }
             if let Some(idle_waiter) = idle_waiter {
                 idle_waiter.wait();
             }
-            stream.get_mut().write_all(response.as_bytes())?;
+            stream.get_mut().write_all(self.response.as_bytes())?;
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::{fmt::Write as _, thread, time::Duration};
 
 use crate::{
-    Result, client::Client, format::Format, idle::IdleWaiter, profiler::Profiler,
+    Result, client::Client, format::Format, idle::IdleWaiter, payment, profiler::Profiler,
     upstream::Upstream,
 };
 
@@ -23,6 +23,10 @@ pub(crate) enum RequestKind {
     Replay,
     /// A key whose first request is still in progress.
     Conflict,
+    /// The usual payment, with a new key for each request.
+    FirstPayment,
+    /// The usual payment, with a key that has a stored response.
+    ReplayedPayment,
     /// No key, and a large body that this many routes read with `when`.
     Routed { format: Format, routes: usize },
     /// A large body, from which its route reads a new key and this many references.
@@ -37,7 +41,7 @@ pub(crate) struct Workload {
 
 pub(crate) const BATCHES: u32 = 31;
 
-/// A 100-byte payment request.
+/// The 100-byte body of the small requests.
 const BODY: &str = concat!(
     r#"{"amount":1999,"currency":"EUR","reference":"order-000000000001","#,
     r#""note":"one hundred bytes of json"}"#
@@ -65,7 +69,11 @@ impl Workload {
             .into_iter()
             .map(move |kind| Self { store, kind })
         });
-        std::iter::once(unprotected).chain(protected)
+        let payments = [RequestKind::FirstPayment, RequestKind::ReplayedPayment].map(|kind| Self {
+            store: Store::Redis,
+            kind,
+        });
+        payments.into_iter().chain([unprotected]).chain(protected)
     }
 
     pub(crate) fn routed(format: Format, routes: usize) -> Self {
@@ -80,6 +88,27 @@ impl Workload {
             store: Store::Memory,
             kind: RequestKind::Referenced { format, references },
         }
+    }
+
+    pub(crate) fn is_payment(self) -> bool {
+        matches!(
+            self.kind,
+            RequestKind::FirstPayment | RequestKind::ReplayedPayment
+        )
+    }
+
+    /// Returns what the upstream answers.
+    pub(crate) fn response(self) -> String {
+        if self.is_payment() {
+            return payment::response();
+        }
+
+        format!(
+            "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\n\
+             Date: Tue, 01 Dec 2026 00:00:00 GMT\r\nServer: api\r\nContent-Length: 200\r\n\r\n\
+             {{\"id\":\"{}\"}}",
+            "x".repeat(191)
+        )
     }
 
     fn parses_large_body(self) -> bool {
@@ -104,7 +133,9 @@ impl Workload {
             RequestKind::Unprotected
             | RequestKind::FirstExecution
             | RequestKind::Replay
-            | RequestKind::Conflict => String::new(),
+            | RequestKind::Conflict
+            | RequestKind::FirstPayment
+            | RequestKind::ReplayedPayment => String::new(),
         }
     }
 
@@ -117,6 +148,8 @@ impl Workload {
             RequestKind::Referenced { format, references } => {
                 return format!("references, {format}, {references}");
             }
+            RequestKind::FirstPayment => return "payment, first execution".to_owned(),
+            RequestKind::ReplayedPayment => return "payment, replay".to_owned(),
             RequestKind::FirstExecution => "first execution",
             RequestKind::Replay => "replay",
             RequestKind::Conflict => "conflict",
@@ -152,6 +185,11 @@ impl Workload {
                 idle_waiter.wait();
                 thread::sleep(WARM_UP);
             }
+            RequestKind::FirstPayment | RequestKind::ReplayedPayment => {
+                client.expect(&payment::request(0), 201, None)?;
+                idle_waiter.wait();
+                thread::sleep(WARM_UP);
+            }
             RequestKind::Replay => client.expect(&request("/payments", Some(0)), 200, None)?,
             RequestKind::Conflict => {
                 other.send(&request(HELD_PATH, Some(0)))?;
@@ -176,6 +214,12 @@ impl Workload {
                 RequestKind::Conflict => {
                     client.expect(&request(HELD_PATH, Some(0)), 409, Some("in-progress"))?
                 }
+                RequestKind::FirstPayment => {
+                    client.expect(&payment::request(number), 201, Some("executed"))?
+                }
+                RequestKind::ReplayedPayment => {
+                    client.expect(&payment::request(0), 201, Some("replayed"))?
+                }
                 RequestKind::Routed { format, .. } => {
                     client.expect(&format.request(number), 200, None)?
                 }
@@ -193,8 +237,9 @@ impl Workload {
             RequestKind::Unprotected
             | RequestKind::FirstExecution
             | RequestKind::Routed { .. }
-            | RequestKind::Referenced { .. } => requests,
-            RequestKind::Replay | RequestKind::Conflict => 0,
+            | RequestKind::Referenced { .. }
+            | RequestKind::FirstPayment => requests,
+            RequestKind::Replay | RequestKind::Conflict | RequestKind::ReplayedPayment => 0,
         };
         let received = upstream.request_count() - after_setup;
         if received != expected {
