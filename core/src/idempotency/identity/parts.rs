@@ -126,3 +126,74 @@ impl ComparedParts<'_> {
         digest.finish()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use http::{HeaderMap, Method};
+
+    use super::*;
+    use crate::idempotency::samples;
+
+    /// Returns the tags of a request in which each of the headers `names` has `value`.
+    fn tags(names: &[&str], value: &str) -> Vec<String> {
+        let mut policy = samples::policy();
+        policy.fingerprint.headers = vec!["x-version".parse().unwrap()];
+        policy.scope.caller_headers.include = vec!["x-ledger".parse().unwrap()];
+        policy.scope.caller_headers.compares_cookies = true;
+
+        let headers: HeaderMap = names
+            .iter()
+            .map(|name| (name.parse().unwrap(), value.parse().unwrap()))
+            .collect();
+        let claim = samples::claim_request(&policy);
+        let parts = ComparedParts {
+            policy: &policy,
+            head: RequestHead {
+                method: &Method::POST,
+                authority: "api.test",
+                target: "/pay",
+                headers: &headers,
+            },
+            key: &IdempotencyKey::parse(b"k", &policy.key).unwrap(),
+            id: claim.id,
+            fingerprint: claim.fingerprint,
+            caller: claim.caller,
+        };
+
+        let text = parts.tags(&PartsKey::new(&HashKey::PLAIN, [7; 32]));
+        text.split(' ').map(str::to_owned).collect()
+    }
+
+    #[test]
+    fn only_the_tag_of_a_compared_header_changes_with_its_value() {
+        for (name, is_compared) in [
+            ("content-type", true),
+            ("content-encoding", true),
+            ("soapaction", true),
+            ("x-version", true),
+            ("x-ledger", true),
+            ("x-tenant", true),
+            ("accept", false),
+            ("cookie", false),
+        ] {
+            let first = tags(&[name], "a");
+            let mut changed = tags(&[name], "b");
+            changed.retain(|tag| !first.contains(tag));
+
+            assert_eq!(changed.len(), usize::from(is_compared), "{name}");
+            assert!(changed.iter().all(|tag| tag.starts_with(name)), "{name}");
+        }
+    }
+
+    #[test]
+    fn names_that_a_client_chooses_cannot_displace_configured_ones() {
+        let chosen: Vec<_> = (0..20).map(|number| format!("a{number}-token")).collect();
+        let mut names = vec!["x-ledger", "x-version"];
+        names.extend(chosen.iter().map(String::as_str));
+
+        let text = tags(&names, "a").join(" ");
+
+        assert_eq!(text.matches("-token=").count(), 8);
+        assert!(text.contains("x-ledger=") && text.contains("x-version="));
+    }
+}
