@@ -272,14 +272,13 @@ byId("stop").addEventListener("click", () => {
 search.addEventListener("input", () => resetSearch(SEARCH_DELAY_MS));
 
 // A pasted spreadsheet column becomes a list. The browser would replace its line breaks with
-// spaces.
+// spaces. It replaces all of the text, because an earlier list was for another verdict.
 search.addEventListener("paste", (event) => {
   const text = event.clipboardData.getData("text");
   if (!text.includes("\n")) return;
 
   event.preventDefault();
-  const list = text.split(/\r?\n/).map(quote).join(", ");
-  search.setRangeText(list, search.selectionStart, search.selectionEnd, "end");
+  search.value = text.split(/\r?\n/).map(quote).join(", ");
   // A change by a script fires no `input` event.
   resetSearch();
 });

@@ -87,10 +87,10 @@ async function prepareVerdict(page, verdict) {
 
 const CLIPBOARD = { permissions: ["clipboard-read", "clipboard-write"] };
 
-/** Replaces the text in the search box by pasting `lines`, and types nothing. */
+/** Pastes `lines` at the end of the search box, and types nothing. */
 async function pasteColumn(page, lines) {
   await page.evaluate((text) => navigator.clipboard.writeText(text), lines.join("\n"));
-  await page.getByLabel("Search").selectText();
+  await page.getByLabel("Search").press("End");
   await press(page, "Control+V");
 }
 
