@@ -470,8 +470,8 @@ fn keys_in_body(admission: &Admission) -> Option<Vec<Normalized>> {
 }
 
 fn loggable_request_id(headers: &HeaderMap, keys: &[Normalized]) -> Option<String> {
-    /// An ID that contains a key is omitted however short the key is.
-    const MIN_KEY_LENGTH: usize = 0;
+    /// An ID that contains a key is omitted however short the key is, unless it is empty.
+    const MIN_KEY_LENGTH: usize = 1;
 
     let name = const { HeaderName::from_static(REQUEST_ID) };
     let id = headers.get(name)?.to_str().ok()?;

@@ -74,6 +74,11 @@ pub(crate) fn unprotected(
         PassthroughReason::Method => "the method is not protected",
         PassthroughReason::Preflight => "a CORS preflight is never protected",
         PassthroughReason::Grpc => "gRPC is not supported",
+        PassthroughReason::NoKey
+            if route.template().is_none() && !has_unread_key(&route.policy, &request.headers) =>
+        {
+            "no route matches the request, and it has no key"
+        }
         PassthroughReason::NoKey => key_missing(&route.policy, &request.headers),
         PassthroughReason::Undecided => "the request has no key, and `when` cannot be tested",
         PassthroughReason::NotObserved => shadowed(route),
@@ -88,14 +93,17 @@ pub(crate) fn shadowed(route: &Route) -> &'static str {
 }
 
 fn key_missing(policy: &Policy, headers: &HeaderMap) -> &'static str {
-    if headers
-        .keys()
-        .any(|name| is_unread_key_header(&policy.key, name))
-    {
+    if has_unread_key(policy, headers) {
         "the key is in a header that `key.sources` does not list"
     } else {
         "the request has no key"
     }
+}
+
+fn has_unread_key(policy: &Policy, headers: &HeaderMap) -> bool {
+    headers
+        .keys()
+        .any(|name| is_unread_key_header(&policy.key, name))
 }
 
 fn key_invalid(error: KeyError) -> &'static str {

@@ -287,6 +287,28 @@ fn missed_route_is_explained() {
 }
 
 #[test]
+fn missed_route_is_explained_if_the_defaults_enforce() {
+    let upstream = Upstream::payments();
+    let proxy = builder(&[&upstream]).start();
+
+    assert_has(
+        &logged(&proxy, &Req::post("/v1/pay")),
+        "cause",
+        "no route matches",
+    );
+}
+
+#[test]
+fn request_with_an_empty_key_is_found_by_its_id() {
+    let proxy = builder(&[&Upstream::payments()]).start();
+
+    let line = logged(&proxy, &Req::pay("").header("X-Request-Id", "r1"));
+
+    assert_has(&line, "cause", "empty");
+    assert_eq!(line["request_id"], "r1");
+}
+
+#[test]
 fn key_in_an_unread_header_differs_from_no_key() {
     let upstream = Upstream::payments();
     let proxy = builder(&[&upstream]).start();
