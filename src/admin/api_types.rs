@@ -61,7 +61,7 @@ pub(crate) struct RecordPage {
     pub(crate) cursor: Option<String>,
 }
 
-/// The state of a record. A claim whose lease has expired is `Unknown`.
+/// The state of a record. A claim whose lease has expired is unknown.
 #[derive(
     Clone,
     Copy,
@@ -156,7 +156,7 @@ impl RecordInfo {
     }
 }
 
-/// The response to `GET /records/{id}`. An unreadable record has only its metadata.
+/// The response to `GET /records/{id}`, unless the record is unreadable.
 #[derive(Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub(crate) struct RecordDetails {
