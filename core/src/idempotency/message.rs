@@ -582,4 +582,67 @@ mod tests {
             }
         }
     }
+
+    #[test]
+    fn form_boundary_has_1_to_256_bytes() {
+        for (length, expected) in [
+            (0, Err(Malformed)),
+            (256, found("k")),
+            (257, Err(Malformed)),
+        ] {
+            let boundary = "b".repeat(length);
+            let content_type = format!("multipart/form-data; boundary={boundary}");
+            let body = (part("name=id", "k") + CLOSE).replace("*b=", &boundary);
+
+            assert_eq!(extract("form:id", &content_type, body), expected);
+        }
+    }
+
+    #[test]
+    fn media_type_and_content_decide_whether_a_body_is_malformed_or_another_format() {
+        assert_eq!(extract("json:/id", JSON, "text"), Err(Malformed));
+        assert_eq!(extract("json:/id", JSON, "<a/>"), Err(OtherFormat));
+        assert_eq!(extract("json:/id", "text/plain", "text"), Err(OtherFormat));
+        assert_eq!(
+            extract("form:id", "text/plain", "a b&id=k"),
+            Err(OtherFormat)
+        );
+    }
+
+    #[test]
+    fn only_open_containers_count_towards_the_depth() {
+        let brackets = "[".repeat(body::MAX_JSON_DEPTH);
+
+        assert_eq!(
+            extract("json:/0", JSON, format!("{brackets}][")),
+            Err(Malformed)
+        );
+        assert_eq!(
+            extract("json:/0", JSON, format!(r#"{brackets}"]",["#)),
+            Err(TooLarge)
+        );
+    }
+
+    #[test]
+    fn json_name_may_consist_only_of_escapes() {
+        assert_eq!(
+            extract("json:/id", JSON, r#"{"\u0069\u0064":"k"}"#),
+            found("k")
+        );
+    }
+
+    #[test]
+    fn fields_tell_an_absent_header_from_a_present_value() {
+        let message = Message {
+            headers: &HeaderMap::new(),
+            query: "id=k",
+            body: b"",
+        };
+        let sources = ["header:id", "query:id"].map(|text| text.parse::<FieldSource>().unwrap());
+
+        let fields = Fields::read(&message, &sources);
+
+        assert_eq!(fields.get(&sources[0]).is_present, Ok(false));
+        assert_eq!(fields.scalar(&sources[1]).as_deref(), Some("k"));
+    }
 }

@@ -486,4 +486,25 @@ mod tests {
             prop_assert_eq!(parse(format!("\"{text}\"")), key(&text));
         }
     }
+
+    #[test]
+    fn combined_key_keeps_its_parts_and_its_path() {
+        let [first, second] =
+            [b"a", b"b"].map(|text| IdempotencyKey::parse(text, &rules()).unwrap());
+
+        let key = first.on_path("/pay".to_owned()).combine(second);
+
+        assert!(key.parts().eq(["a", "b"]));
+        assert_eq!(key.path(), Some("/pay"));
+    }
+
+    #[test]
+    fn only_a_request_hash_has_a_window() {
+        let rules = rules();
+        let sent = IdempotencyKey::parse(b"a", &rules).unwrap();
+        let derived = IdempotencyKey::request_hash(&[0; 32]);
+
+        assert_eq!(sent.window(&rules), None);
+        assert_eq!(derived.window(&rules), Some(rules.window));
+    }
 }

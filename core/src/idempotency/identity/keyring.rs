@@ -276,4 +276,11 @@ mod tests {
         let without_plaintext = Keyring::new([Some(key(1))]);
         assert!(!without_plaintext.allows_plaintext());
     }
+
+    #[test]
+    fn hash_keys_are_equal_if_their_secrets_are() {
+        assert_eq!(key(1).hash_key(), key(1).hash_key());
+        assert_ne!(key(1).hash_key(), key(2).hash_key());
+        assert_ne!(key(1).hash_key(), HashKey::PLAIN);
+    }
 }

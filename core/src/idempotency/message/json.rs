@@ -269,4 +269,17 @@ mod tests {
             }
         }
     }
+
+    #[test]
+    fn empty_pointer_selects_the_whole_body() {
+        let message = Message {
+            headers: &HeaderMap::new(),
+            query: "",
+            body: b" [1] ",
+        };
+
+        let selected = select_in_body(&message.typed_body().unwrap(), &[&[]]).unwrap();
+
+        assert_eq!(selected[0].unwrap().value().unwrap().get(), "[1]");
+    }
 }

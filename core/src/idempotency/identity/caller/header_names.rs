@@ -75,7 +75,7 @@ pub(super) fn classify(name: &HeaderName) -> Option<Kind> {
         | "via" | "x-forwarded-for" | "x-forwarded-port" | "x-forwarded-proto" | "x-request-id" => {
             None
         }
-        _ if is_tool_header(name) => None,
+        name if TOOL_HEADERS.contains(&name) => None,
         name => classify_by_words(name),
     }
 }

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 use super::{Fingerprint, overriding_methods};
 use crate::idempotency::{
-    RequestHead,
+    Fields, Message, RequestHead,
     message::JsonPointer,
     policy::{BodyFormat, FingerprintRules},
 };
@@ -868,5 +868,43 @@ proptest! {
         changed[position.index(body.len())] ^= flipped_bits;
 
         prop_assert_ne!(request().body(&body).raw(), request().body(&changed).raw());
+    }
+}
+
+#[test]
+fn request_hash_needs_a_body_in_the_named_format() {
+    let head = RequestHead {
+        method: &Method::POST,
+        authority: "api.example",
+        target: "/pay",
+        headers: &HeaderMap::new(),
+    };
+
+    for (format, body, is_accepted) in [
+        (BodyFormat::Json, "{}", true),
+        (BodyFormat::Json, "", true),
+        (BodyFormat::Json, "{", false),
+        (BodyFormat::Raw, "{", true),
+    ] {
+        let rules = rules(format);
+        let message = Message::request(&head, body.as_bytes());
+        let needed = Fingerprint::fields(&rules, message.body);
+
+        let hash = Fingerprint::compute_normalized(&rules, &head, &Fields::read(&message, &needed));
+
+        assert_eq!(hash.is_some(), is_accepted, "{format} {body}");
+    }
+}
+
+#[test]
+fn only_xml_needs_its_ignored_fields_to_be_located() {
+    for (format, is_needed) in [(BodyFormat::Xml, true), (BodyFormat::Json, false)] {
+        let rules = FingerprintRules {
+            ignore: vec!["/a/time".to_owned()],
+            ..rules(format)
+        };
+        let fields = Fingerprint::fields(&rules, b"<a/>");
+
+        assert_eq!(fields.contains(&"xml:/a/time".parse().unwrap()), is_needed);
     }
 }

@@ -651,3 +651,24 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn length_takes_a_second_byte_from_128() {
+    let mut out = Vec::new();
+    put_length(&mut out, 127);
+    put_length(&mut out, 128);
+
+    assert_eq!(out, [0x7F, 0x80, 0x01]);
+}
+
+#[test]
+fn response_of_an_encrypted_record_can_be_located() {
+    let mut bytes = encode(&ID, &record(State::Completed(response())));
+    Encoding::Encrypted.set(&mut bytes);
+
+    assert_eq!(Encoding::of(&bytes), Some(Encoding::Encrypted));
+    assert_eq!(
+        response_offset(&ID, &bytes.into()),
+        Ok(Some(STATE_DATA_OFFSET))
+    );
+}
