@@ -608,3 +608,10 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn lone_surrogate_is_written_as_wtf8() {
+    let written = canonical(br#""\uda25""#, &[]).unwrap();
+
+    assert_eq!(written, b"\"\xED\xA8\xA5\xFF");
+}
