@@ -116,8 +116,8 @@ pub(crate) struct RecordInfo {
     #[schemars(extend("format" = "uuid"))]
     pub(crate) stamp: Option<String>,
     /// The value of each reference, by where it was read from, such as `json:/order_id`. The values
-    /// are strings, in the order of the route's `reference`. Clients choose them, so escape them for
-    /// display.
+    /// are strings, in the order of the route's `reference`. Clients choose them, so escape them
+    /// for display.
     #[serde(default, skip_serializing_if = "Map::is_empty")]
     #[schemars(with = "BTreeMap<String, String>")]
     pub(crate) references: Map<String, Value>,

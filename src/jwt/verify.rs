@@ -26,7 +26,7 @@ const MAX_TOKEN_BYTES: usize = 16 << 10;
 pub struct Secret(pub(crate) String);
 
 impl Secret {
-    /// Like [`verify`], for a token that is signed with HS256, HS384 or HS512. Its `kid` is ignored.
+    /// Like [`verify`], for a token signed with HS256, HS384 or HS512. Its `kid` is ignored.
     pub(crate) fn verify(
         &self,
         token: &[u8],

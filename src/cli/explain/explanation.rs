@@ -604,7 +604,8 @@ fn rejection_reason(rejection: &Rejection, policy: &Policy) -> String {
         Rejection::KeyInvalid(KeyError::Pattern) => "the key does not match key.pattern",
         Rejection::KeyInvalid(error) => &format!("the key is invalid: {error}"),
         Rejection::CallerUnknown if policy.scope.anonymous == Anonymous::Share => {
-            "anonymous = \"share\" does not apply to a request with cookies or an unnamed certificate"
+            "anonymous = \"share\" does not apply to a request with cookies or an unnamed \
+             certificate"
         }
         Rejection::CallerUnknown => {
             "the request has no credential listed in `scope`; add one with -H or --client-cert"

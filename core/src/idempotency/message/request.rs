@@ -56,7 +56,7 @@ pub fn single_header(
     at_most_one(headers.get_all(name).iter())
 }
 
-/// Returns what precedes the parameters of a value, such as `text/xml` in `text/xml; charset=utf-8`.
+/// Returns what precedes a value's parameters, such as `text/xml` in `text/xml; charset=utf-8`.
 pub fn without_parameters(value: &[u8]) -> &[u8] {
     let first_piece = value.split(|&byte| byte == b';').next();
     trim_ows(first_piece.unwrap_or_default())
