@@ -4,6 +4,7 @@ Used by the quick start, the tutorial and docker/compose.yaml. Needs only the Py
 
     POST /api/payments     creates a payment and returns 201 (/payments is an alias)
     GET  /api/payments     lists all payments, or with ?order_id=ID or ?reference=TEXT those whose request had it
+    GET  /me               returns the ID of the user whose Bearer token is in USERS, or 401
     GET  /health           returns 200
 
 Two optional members of the request body simulate failures after the payment is created:
@@ -24,6 +25,7 @@ from urllib.parse import parse_qs
 
 PATHS = ("/api/payments", "/payments")
 OPTIONAL_MEMBERS = ("order_id", "reference")
+USERS = {"Bearer alice": 1, "Bearer alice-refreshed": 1, "Bearer bob": 2}
 FILE = os.environ.get("LEDGER", "")
 LEDGER = []
 LOCK = threading.Lock()
@@ -67,6 +69,9 @@ class Payments(BaseHTTPRequestHandler):
         path, _, query = self.path.partition("?")
         if path == "/health":
             return self.respond(200, {"status": "ok"})
+        if path == "/me":
+            user = USERS.get(self.headers.get("Authorization"))
+            return self.respond(200, {"id": user}) if user else self.respond(401, {"error": "not logged in"})
         if path not in PATHS:
             return self.respond(404, {"error": "no such resource"})
         with LOCK:
