@@ -2,9 +2,12 @@
 
 use crate::support::{
     client::Req,
-    proxy::{Proxy, run_cli, run_cli_in},
-    upstream::Upstream,
+    proxy::{Proxy, ProxyBuilder, run_cli, run_cli_in},
+    repo::read_repo_file,
+    upstream::{Script, Upstream},
 };
+
+const UUID: &str = "8e03978e-40d5-43e8-bc93-6894a57f9324";
 
 #[test]
 fn starter_config_is_valid_and_never_overwrites_a_file() {
@@ -45,40 +48,96 @@ fn starter_config_is_valid_and_never_overwrites_a_file() {
     assert_eq!(std::fs::read_to_string(&file).unwrap(), "mine");
 }
 
-#[test]
-fn starter_route_rejects_missing_and_predictable_keys_and_a_refreshed_token() {
+/// Returns the line of the starter file that offers this setting, without its comment sign.
+fn offered(setting: &str) -> String {
+    let starter = run_cli(&["init"]).stdout;
+    let mut comments = starter.lines().filter_map(|line| line.strip_prefix("# "));
+    let line = comments.find(|line| line.starts_with(&format!("{setting} = ")));
+    line.unwrap().to_owned()
+}
+
+/// Returns a proxy's configuration with the routes that the starter file offers.
+fn with_offered_routes(upstream: &Upstream) -> ProxyBuilder {
     let starter = run_cli(&["init"]).stdout.replace("\n# ", "\n");
-    let (_, routes) = starter.split_once("[[route]]").unwrap();
-    let (route, _) = routes.split_once("\n\n").unwrap();
-    let global_keys = starter
-        .lines()
-        .find(|line| line.starts_with("key.uniqueness"));
-    let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream)
-        .defaults(global_keys.unwrap())
-        .route(route)
+    let sections = starter.split("[[route]]").skip(1);
+    sections
+        .map(|section| section.split("\n\n").next().unwrap())
+        .fold(Proxy::builder(upstream), ProxyBuilder::route)
+}
+
+fn payment(token: &str) -> Req {
+    Req::post("/api/payments").auth(token)
+}
+
+#[test]
+fn offered_lookup_replays_to_a_refreshed_token_and_lets_a_login_through() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        match exchange.request.target.as_str() {
+            "/me" => exchange.respond(200, &[], br#"{"id": 1}"#),
+            _ => exchange.pay(),
+        }
+    }));
+    let proxy = with_offered_routes(&upstream)
+        .defaults(&offered("scope"))
+        .defaults(&offered("forward_auth"))
         .start();
-    let payment = |token| Req::post("/api/payments").auth(token);
+
+    proxy
+        .send(&Req::post("/login").key("login"))
+        .expect(201, "", "");
+    proxy
+        .send(&payment("a").key(UUID))
+        .expect(201, "", "executed");
+    proxy
+        .send(&payment("b").key(UUID))
+        .expect(201, "", "replayed");
+    assert_eq!(upstream.executions(UUID), 1);
+}
+
+#[test]
+fn offered_global_keys_refuse_a_refreshed_token() {
+    let upstream = Upstream::payments();
+    let proxy = with_offered_routes(&upstream)
+        .defaults(&offered("key.uniqueness"))
+        .start();
+
+    proxy
+        .send(&payment("a").key(UUID))
+        .expect(201, "", "executed");
+    proxy
+        .send(&payment("b").key(UUID))
+        .expect(409, "caller-changed", "mismatch");
+    assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
+fn offered_route_accepts_only_the_keys_of_the_documented_clients() {
+    let upstream = Upstream::payments();
+    let proxy = with_offered_routes(&upstream).start();
 
     proxy
         .send(&payment("a"))
         .expect(400, "key-missing", "not-executed");
+    for key in ["undefined", "invoice-123", "invoice-2026-12-000123"] {
+        let response = proxy.send(&payment("a").key(key));
+        response.expect(400, "key-invalid", "not-executed");
+        assert!(response.text().contains("[0-9a-fA-F]{8}"), "{key}");
+    }
 
-    let invoice = proxy.send(&payment("a").key("invoice-2026-12-000123"));
-    invoice.expect(400, "key-invalid", "not-executed");
-    assert!(
-        invoice.text().contains("`[0-9a-fA-F]{8}"),
-        "{}",
-        invoice.text()
-    );
+    let from_curl = UUID.replace('-', "");
+    let from_stripe_node = format!("stripe-node-retry-{UUID}");
+    for key in [UUID, &UUID.to_uppercase(), &from_curl, &from_stripe_node] {
+        proxy
+            .send(&payment("a").key(key))
+            .expect(201, "", "executed");
+    }
+    assert_eq!(upstream.executions_total(), 4);
+}
 
-    let key = "8e03978e-40d5-43e8-bc93-6894a57f9324";
-    proxy
-        .send(&payment("a").key(key))
-        .expect(201, "", "executed");
-    let refreshed = proxy.send(&payment("b").key(key));
-    assert_eq!(refreshed.problem_type(), "caller-changed");
-    assert_eq!(upstream.executions_total(), 1);
+#[test]
+fn guide_prints_the_offered_key_pattern() {
+    let guide = read_repo_file("docs/guides/give-up.md");
+    assert!(guide.contains(&offered("key.pattern")));
 }
 
 #[test]
