@@ -18,6 +18,7 @@ mod express;
 mod give_up;
 mod matrix;
 mod mcp;
+mod orders;
 mod postman;
 mod reverse_proxies;
 mod server;

@@ -29,7 +29,8 @@ const ANONYMOUS_WITH_COOKIE: &str = "An anonymous request with an idempotency ke
 pub(super) const KEY_REUSED: &str = "This idempotency key was already used for a request that may \
      have been executed, and that differs in its method, host, path, query or body, or in a header \
      such as Content-Type. Resend that request unchanged to get its result. Use a new key only for \
-     a separate, additional operation.";
+     a separate, additional operation, or if that result is the API's own 4xx, marked executed or \
+     replayed, that the API defines as having had no effect.";
 
 pub(super) const IN_PROGRESS: &str = "An earlier request with this idempotency key is still in \
      progress. Retry later with the same key to get its response.";

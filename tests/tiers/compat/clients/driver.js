@@ -38,6 +38,36 @@ async function documentedFetch({ url, token, key, amount, recipe }) {
   }
 }
 
+let order;
+
+/**
+ * Submits this process's one order with the documented `submitOrder`, `clicks` times at once. With `isLost`, every
+ * response is lost. Every error except "already paid" counts as harmless, so that only the function's own checks keep
+ * the key.
+ */
+async function documentedOrder({ url, key, card, clicks = 1, isLost, recipe }) {
+  const loseResponse = async (...request) => {
+    await fetch(...request);
+    throw new TypeError("fetch failed");
+  };
+  const submitOrder = new Function("setTimeout", "fetch", `${recipe}; return submitOrder`)(
+    (resolve) => setTimeout(resolve, 100),
+    isLost ? loseResponse : fetch,
+  );
+
+  order ??= { key, sent: [] };
+  const savedKeys = new Set([order.key]);
+  const shop = { save: ({ key }) => savedKeys.add(key), hadNoEffect: ({ code }) => code !== "already_paid" };
+  const click = () => submitOrder(`${url}/payments`, "alice", order, { card }, shop);
+  try {
+    const [{ response, answered }] = await Promise.all(Array.from({ length: clicks }, click));
+    const status = response.headers.get("Idempotency-Status");
+    return `${response.status} ${status} for ${answered.card}, new keys: ${savedKeys.size - 1}`;
+  } catch (error) {
+    return `${error.message.replace(/;.*/, "")}, new keys: ${savedKeys.size - 1}`;
+  }
+}
+
 /** Runs in the page. Makes one attempt, and reports which headers the script can read. */
 async function singleFetch({ url, token, key, amount, credentials }) {
   const headers = { Authorization: `Bearer ${token}`, "Content-Type": "application/json", "Idempotency-Key": key };
@@ -69,6 +99,7 @@ const CLIENTS = {
   axios,
   "Apollo Client": (call) => require("../apollo/client")(call),
   "Node.js": (call) => documentedFetch({ key: randomUUID(), ...call }),
+  order: documentedOrder,
   Chromium: (call) => inPage(documentedFetch, { key: randomUUID(), ...call }),
   fetch: (call) => inPage(singleFetch, call),
 };

@@ -182,6 +182,10 @@ fn key_reuse_warns_that_the_first_request_may_have_run() {
         .expect(422, "key-reused", "mismatch")
         .text();
     assert!(text.contains("may have been executed"), "{text}");
+
+    // The client must get the first result before it can tell whether a new key is safe.
+    let (_, advice) = text.split_once("unchanged to get its result.").unwrap();
+    assert!(advice.contains("having had no effect"), "{text}");
 }
 
 #[test]
