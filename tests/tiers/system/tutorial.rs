@@ -96,7 +96,9 @@ impl Terminal {
 
     /// Returns what `commands` print to standard output and standard error.
     fn run(&mut self, commands: &str) -> String {
-        let commands = commands.replace("127.0.0.1:8080", &self.proxy_port.address.to_string());
+        let commands = commands
+            .replace("127.0.0.1:8080", &self.proxy_port.address.to_string())
+            .replace("http://127.0.0.1:9000/", &format!("{}/", self.api_url));
         let input = self.shell.stdin.as_mut().unwrap();
         writeln!(
             input,
@@ -241,7 +243,7 @@ fn quick_start_prints_the_documented_output() {
 }
 
 #[test]
-fn tutorial_enforces_every_route_with_its_final_hash_key() {
+fn tutorial_enforces_its_route_with_its_final_hash_key() {
     let mut terminal = Terminal::after_tutorial();
 
     let config = terminal.file("oncegate.toml");
@@ -249,10 +251,8 @@ fn tutorial_enforces_every_route_with_its_final_hash_key() {
         config.lines().any(|line| line.starts_with("hash_key")),
         "{config}"
     );
-    assert!(
-        !config.lines().any(|line| line.starts_with("mode")),
-        "{config}"
-    );
+    assert!(!config.contains("shadow"), "{config}");
+
     // The final file still finds the records that were written since it began to enforce.
     terminal.start_oncegate();
     terminal.expect("./pay alice $KEY A-2", "Idempotency-Status: replayed");
@@ -282,7 +282,7 @@ fn benchmarks_use_the_file_that_the_tutorial_ends_with() {
 }
 
 #[test]
-fn copy_of_the_route_needs_only_a_reload_and_refuses_predictable_keys() {
+fn copy_of_the_route_needs_only_a_reload() {
     let mut terminal = Terminal::after_tutorial();
     terminal.start_oncegate();
 
@@ -300,14 +300,11 @@ fn copy_of_the_route_needs_only_a_reload_and_refuses_predictable_keys() {
     terminal.run("kill $!; wait $!");
     terminal.start_oncegate();
     terminal.expect("sh pay-copy alice $KEY A-4", "Idempotency-Status: replayed");
-    terminal.expect(
-        "! sh pay-copy bob invoice-2026-12-000123 B-1",
-        "…key-invalid…",
-    );
+    terminal.expect("sh pay-copy bob $KEY A-4", "Idempotency-Status: executed");
 
     let without_python = terminal.run(r#"! ./pay alice "$(PATH=; uuid)" A-5"#);
     assert!(!without_python.contains("HTTP/"), "{without_python}");
-    terminal.expect_payments(5);
+    terminal.expect_payments(6);
 }
 
 #[test]
@@ -345,6 +342,7 @@ fn finished_file_runs_on_postgresql_with_the_printed_operator_commands() {
     for command in code_blocks("docs/guides/unknown-outcomes.md", "sh")[0].lines() {
         let command = command
             .replace("KEY", "$KEY")
+            .replace("USER_ID", "1")
             .replace("RECORD_ID", record_id);
         terminal.expect(&command, &format!("…{record_id}…"));
     }

@@ -2,4 +2,6 @@
 
 mod graphql;
 mod json_rpc;
+mod logins;
+mod tutorial;
 mod webhooks;

@@ -1,0 +1,106 @@
+//! The tutorial's file, as printed and with the two lines that a reader with API keys deletes.
+
+use std::fs;
+
+use crate::support::{
+    client::Req,
+    proxy::{Proxy, run_cli_in},
+    repo::code_blocks,
+    upstream::{Script, Upstream},
+};
+
+fn printed_file() -> String {
+    let command = code_blocks("docs/tutorial.md", "sh").remove(0);
+    let (_, file) = command.split_once("<<'END'\n").unwrap();
+    file.strip_suffix("END\n").unwrap().to_owned()
+}
+
+fn without_lines(file: &str, starts: &[&str]) -> String {
+    file.split_inclusive('\n')
+        .filter(|line| !starts.iter().any(|start| line.starts_with(start)))
+        .collect()
+}
+
+fn file_for_api_keys() -> String {
+    without_lines(&printed_file(), &["scope", "forward_auth"])
+}
+
+fn enforcing(file: &str) -> String {
+    without_lines(file, &["mode = \"shadow\""])
+}
+
+/// Enforces the rules of `file` in front of an API whose `/me` takes every credential for one user.
+fn start(file: &str) -> (Upstream, Proxy) {
+    let api = Upstream::start(Script::on_request(|exchange| {
+        match exchange.request.target.as_str() {
+            "/me" => exchange.respond(200, &[], br#"{"id": 1}"#),
+            _ => exchange.pay(),
+        }
+    }));
+
+    let file = enforcing(file);
+    let (_, rules) = file.split_once("[defaults]\n").unwrap();
+    let (defaults, routes) = rules.split_once("[[route]]").unwrap();
+    let builder = Proxy::builder(&api).route(routes);
+    let proxy = defaults
+        .trim()
+        .lines()
+        .fold(builder, |builder, line| builder.defaults(line))
+        .start();
+
+    (api, proxy)
+}
+
+#[test]
+fn check_has_no_warning_for_either_file_in_either_mode() {
+    let dir = tempfile::tempdir().unwrap();
+
+    for shadow in [printed_file(), file_for_api_keys()] {
+        for file in [enforcing(&shadow), shadow] {
+            fs::write(dir.path().join("oncegate.toml"), &file).unwrap();
+            let check = run_cli_in(dir.path(), &["check"]);
+            assert_eq!((check.code, check.stderr.as_str()), (0, ""), "{file}");
+        }
+    }
+}
+
+#[test]
+fn login_with_a_key_is_forwarded_without_a_lookup() {
+    for file in [printed_file(), file_for_api_keys()] {
+        let (api, proxy) = start(&file);
+
+        for path in ["/login", "/"] {
+            proxy.send(&Req::post(path).key("k")).expect(201, "", "");
+        }
+        assert_eq!(api.requests().len(), 2);
+    }
+}
+
+#[test]
+fn renewed_session_gets_the_replay_on_a_path_in_any_case() {
+    let (api, proxy) = start(&printed_file());
+    let pay = |cookie| proxy.send(&Req::post("/API/Payments").key("k").header("Cookie", cookie));
+
+    pay("session=first").expect(201, "", "executed");
+    pay("session=renewed").expect(201, "", "replayed");
+    assert_eq!(api.executions_total(), 1);
+}
+
+#[test]
+fn live_key_does_not_get_the_replay_of_its_owners_test_key() {
+    for header in ["X-API-Key", "Authorization"] {
+        let (api, proxy) = start(&file_for_api_keys());
+        let payment = || Req::post("/api/payments").key("k");
+        let pay = |api_key| proxy.send(&payment().header(header, api_key));
+
+        pay("sk_test").expect(201, "", "executed");
+        pay("sk_live").expect(201, "", "executed");
+        assert_eq!(pay("sk_test").expect(201, "", "replayed").json()["paid"], 1);
+        assert_eq!(pay("sk_live").expect(201, "", "replayed").json()["paid"], 2);
+
+        proxy
+            .send(&payment())
+            .expect(400, "caller-unknown", "not-executed");
+        assert_eq!(api.requests().len(), 2);
+    }
+}
