@@ -58,6 +58,9 @@ pub(crate) struct RecordPage {
     pub(crate) records: Vec<RecordInfo>,
     /// How many records were read for this page, including those that did not match.
     pub(crate) scanned: usize,
+    /// How many of them may match the other filters, but have references that cannot be read.
+    /// `search` cannot find these records by a reference.
+    pub(crate) unreadable_references: usize,
     pub(crate) cursor: Option<String>,
 }
 

@@ -8,6 +8,7 @@ mod record_commands;
 mod record_selector;
 mod response;
 mod shared_reference;
+mod unreadable_references;
 mod verdict_file;
 
 use clap::Subcommand;

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use oncegate_core::idempotency::WallMillis;
+use oncegate_core::idempotency::{WallMillis, record::details::References};
 use tokio::{task::yield_now, time::Instant};
 
 use super::{
@@ -59,6 +59,7 @@ pub(super) async fn page(store: &Store, query: &ListQuery) -> Result<RecordPage,
     let now = timestamp::now();
 
     let mut scanned = 0;
+    let mut unreadable_references = 0;
     let mut records = Vec::new();
     for _ in 0..MAX_STORE_PAGES {
         let missing = limit - records.len();
@@ -73,7 +74,13 @@ pub(super) async fn page(store: &Store, query: &ListQuery) -> Result<RecordPage,
         scanned += page.records.len();
 
         let mut matching = page.records;
-        matching.retain(|entry| matches_query(query, entry) && period.may_include(entry, read_at));
+        matching.retain(|entry| period.may_include(entry, read_at));
+        unreadable_references += matching
+            .iter()
+            .filter(|entry| may_hide_match(query, entry))
+            .count();
+
+        matching.retain(|entry| matches_query(query, entry));
         for entries in matching.chunks(CONCURRENT_RECORDS) {
             let described = entries
                 .iter()
@@ -85,6 +92,7 @@ pub(super) async fn page(store: &Store, query: &ListQuery) -> Result<RecordPage,
             return Ok(RecordPage {
                 records,
                 scanned,
+                unreadable_references,
                 cursor: None,
             });
         };
@@ -104,6 +112,7 @@ pub(super) async fn page(store: &Store, query: &ListQuery) -> Result<RecordPage,
     Ok(RecordPage {
         records,
         scanned,
+        unreadable_references,
         cursor: Some(cursor.to_string()),
     })
 }
@@ -202,7 +211,28 @@ pub(super) fn invalid_cursor() -> ApiError {
     )
 }
 
+/// Returns whether the references of `entry` cannot be read, although a search must consider them.
+fn may_hide_match(query: &ListQuery, entry: &ListedRecord) -> bool {
+    // A record that cannot be decoded may have any state and route.
+    let Ok(summary) = &entry.summary else {
+        return true;
+    };
+    let Some(details) = &summary.details else {
+        return false;
+    };
+
+    match details.references {
+        References::Encrypted(_) => matches_state_and_route(query, entry),
+        References::Plain(_) => false,
+    }
+}
+
 fn matches_query(query: &ListQuery, entry: &ListedRecord) -> bool {
+    let search = query.search.as_deref();
+    matches_state_and_route(query, entry) && search.is_none_or(|text| matches_search(text, entry))
+}
+
+fn matches_state_and_route(query: &ListQuery, entry: &ListedRecord) -> bool {
     let (state, route) = match &entry.summary {
         // Shadow mode records never need resolving, and `/report` summarizes them.
         Ok(summary) if summary.route.is_shadow() => return false,
@@ -210,21 +240,9 @@ fn matches_query(query: &ListQuery, entry: &ListedRecord) -> bool {
         Err(_) => (RecordState::Unreadable, None),
     };
 
-    if let Some(wanted) = query.state
-        && state != wanted
-    {
-        return false;
-    }
-    if let Some(wanted) = query.route.as_deref()
-        && route != Some(wanted)
-    {
-        return false;
-    }
-
-    match &query.search {
-        Some(text) => matches_search(text, entry),
-        None => true,
-    }
+    let wanted_route = query.route.as_deref();
+    query.state.is_none_or(|wanted| state == wanted)
+        && wanted_route.is_none_or(|wanted| route == Some(wanted))
 }
 
 /// Returns whether `text` occurs in a reference or names one of the record's IDs, ignoring case.

@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, HashSet};
 
 use serde_json::{Value, json};
 
-use super::{AdminArgs, CliError, Exit, missing_route};
+use super::{AdminArgs, CliError, Exit, missing_route, unreadable_references};
 use crate::{
     admin::{
         age::Age,
@@ -35,7 +35,8 @@ pub(super) struct Args {
     route: Option<String>,
 
     /// Only list records with this text in a reference, ignoring case. Also finds a stamp, request
-    /// ID, trace ID or record ID, given whole or at least 12 characters of it
+    /// ID, trace ID or record ID, given whole or at least 12 characters of it. A warning
+    /// counts the records whose references cannot be read
     #[arg(long, value_name = "TEXT")]
     search: Option<String>,
 
@@ -122,7 +123,7 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     progress.finish_and_clear();
 
     let printed = match args.format {
-        Format::Json => output::print_json(&to_json(&listing.records)),
+        Format::Json => output::print_json(&to_json(&listing)),
         Format::Csv => {
             let csv = to_csv(&listing.records).map_err(CliError::failed)?;
             output::print(&csv)
@@ -138,6 +139,7 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     {
         missing_route::warn(&client, route);
     }
+    unreadable_references::warn(listing.unreadable_references, "a search can miss a match");
     if listing.may_be_truncated {
         output::print_stderr(&format!(
             "there may be more than {limit} records; raise --limit to see them\n"
@@ -152,6 +154,8 @@ struct Listing {
     records: Vec<RecordInfo>,
     /// A Redis scan can return a record twice during rehashing or resharding.
     seen_ids: HashSet<String>,
+    /// The sum of [`RecordPage::unreadable_references`].
+    unreadable_references: usize,
     /// Whether the limit has been reached, and records or pages are left over.
     may_be_truncated: bool,
 }
@@ -162,12 +166,15 @@ impl Listing {
             limit,
             records: Vec::new(),
             seen_ids: HashSet::new(),
+            unreadable_references: 0,
             may_be_truncated: false,
         }
     }
 
     /// Adds the records of `page` that are new and fit within the limit, and returns them.
     fn add_page(&mut self, page: RecordPage) -> &[RecordInfo] {
+        self.unreadable_references += page.unreadable_references;
+
         let previous_count = self.records.len();
         for record in page.records {
             let is_new = self.seen_ids.insert(record.id.clone());
@@ -280,10 +287,11 @@ const LAST_COLUMNS: [&str; 14] = [
     "reason",
 ];
 
-/// Returns `{"records": [...]}`, with an empty `verdict` in each record that can be resolved.
-fn to_json(records: &[RecordInfo]) -> Value {
+/// Returns `{"records": [...], "unreadable_references": N}`, with an empty `verdict` in each record
+/// that can be resolved.
+fn to_json(listing: &Listing) -> Value {
     let mut objects = Vec::new();
-    for record in records {
+    for record in &listing.records {
         let mut object = json!(record);
         if record.state == RecordState::Unknown || record.stored_error().is_some() {
             object["verdict"] = json!("");
@@ -291,7 +299,7 @@ fn to_json(records: &[RecordInfo]) -> Value {
         objects.push(object);
     }
 
-    json!({ "records": objects })
+    json!({ "records": objects, "unreadable_references": listing.unreadable_references })
 }
 
 /// Returns a header and one row per record, with a column for each reference source, and for any

@@ -12,6 +12,7 @@ use std::collections::{HashMap, HashSet};
 
 use oncegate_core::idempotency::RecordId;
 
+use super::unreadable_references;
 use crate::{
     admin::api_types::{ListQuery, RecordInfo},
     cli::{admin_client::AdminClient, error::CliError},
@@ -22,20 +23,40 @@ pub(super) const REJECTION: &str = "a record of another caller has the same refe
 
 /// Returns those of `ids` that share a reference value with a record of another caller.
 ///
-/// Lists the whole store, because the other caller's record may be completed.
+/// Lists the whole store, because the other caller's record may be completed. Prints a warning if
+/// some references cannot be read.
 pub(super) fn find(
     client: &AdminClient,
     ids: impl IntoIterator<Item = RecordId>,
 ) -> Result<HashSet<RecordId>, CliError> {
-    let holders_by_value = read_references(client, ids)?;
+    let mut holders_by_value: HashMap<String, Vec<Holder>> = HashMap::new();
+    let mut has_unreadable = false;
+    for id in ids {
+        let Some(record) = client.find_record::<RecordInfo>(id)? else {
+            continue;
+        };
+
+        has_unreadable |= record.problem.is_some();
+        for value in record.reference_values() {
+            let holders = holders_by_value.entry(normalize(value)).or_default();
+            holders.push(Holder {
+                id,
+                caller: record.caller.clone(),
+            });
+        }
+    }
 
     let mut shared = HashSet::new();
-    if holders_by_value.is_empty() {
+    if holders_by_value.is_empty() && !has_unreadable {
         return Ok(shared);
     }
 
+    let mut unreadable = 0;
     for page in client.record_pages(ListQuery::default()) {
-        for other in page?.records {
+        let page = page?;
+        unreadable += page.unreadable_references;
+
+        for other in page.records {
             let holders_of_same_value = other
                 .reference_values()
                 .filter_map(|value| holders_by_value.get(&normalize(value)))
@@ -47,34 +68,14 @@ pub(super) fn find(
             }
         }
     }
+
+    unreadable_references::warn(unreadable, "another caller may have the same reference");
     Ok(shared)
 }
 
 struct Holder {
     id: RecordId,
     caller: Option<String>,
-}
-
-/// Reads the records with these `ids`, and groups them by each of their normalized references.
-fn read_references(
-    client: &AdminClient,
-    ids: impl IntoIterator<Item = RecordId>,
-) -> Result<HashMap<String, Vec<Holder>>, CliError> {
-    let mut holders_by_value: HashMap<String, Vec<Holder>> = HashMap::new();
-    for id in ids {
-        let Some(record) = client.find_record::<RecordInfo>(id)? else {
-            continue;
-        };
-
-        for value in record.reference_values() {
-            let holders = holders_by_value.entry(normalize(value)).or_default();
-            holders.push(Holder {
-                id,
-                caller: record.caller.clone(),
-            });
-        }
-    }
-    Ok(holders_by_value)
 }
 
 /// Removes differences of case and padding, because the operator's database may ignore them.

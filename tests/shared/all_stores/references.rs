@@ -7,8 +7,8 @@ use crate::support::{
     admin::get,
     backend::{Backend, each_durable_store, each_store},
     client::Req,
-    encryption::{KEY, with_keys},
-    keys::{expect_success, keys, records},
+    encryption::{KEY, proxy_with_replaced_keys, with_keys},
+    keys::{apply_verdicts, expect_success, keys, records},
     proxy::Proxy,
     scripts::execute_and_disconnect,
     upstream::{Script, Upstream, incompressible_bytes},
@@ -21,6 +21,7 @@ each_store! {
 
 each_durable_store! {
     encrypted_details_survive_a_crash_and_are_searchable => crash;
+    searches_count_the_references_that_replaced_keys_hide => replaced_keys;
 }
 
 const REFERENCE: &str = r#"reference = ["json:/order_id", "header:X-Cart"]"#;
@@ -139,6 +140,55 @@ fn crash(backend: &Backend) {
         (0, 0, 1)
     );
     latch.open();
+}
+
+fn replaced_keys(backend: &Backend) {
+    let upstream = Upstream::payments();
+    let proxy = proxy_with_replaced_keys(backend, &upstream);
+    let warning = "the references of 32 records could not be read";
+
+    for (filters, matches, unreadable) in [
+        ("search=order-7", 1, 32),
+        ("search=order-404", 0, 32),
+        ("search=order-7&state=unknown", 1, 2),
+        ("search=order-7&route=other", 0, 0),
+        ("search=order-7&older_than=1h", 0, 0),
+    ] {
+        let (mut found, mut counted) = (0, 0);
+        let mut cursor = Some(String::new());
+        while let Some(position) = cursor {
+            let path = format!("/records?{filters}&limit=1&cursor={position}");
+            let page = get(&proxy, &path).json();
+            found += page["records"].as_array().unwrap().len();
+            counted += page["unreadable_references"].as_u64().unwrap();
+            cursor = page["cursor"].as_str().map(str::to_owned);
+        }
+        assert_eq!((found, counted), (matches, unreadable), "{filters}");
+    }
+
+    for text in ["order-7", "order-404"] {
+        for format in ["text", "csv", "json"] {
+            let output = keys(&proxy, &["list", "--search", text, "--format", format]);
+            assert!(output.stderr.contains(warning), "{output:?}");
+
+            let stdout = expect_success(output);
+            assert_eq!(stdout.contains("order-7"), text == "order-7", "{stdout}");
+            if format == "json" {
+                let document: Value = serde_json::from_str(&stdout).unwrap();
+                assert_eq!(document["unreadable_references"], 32);
+            }
+        }
+    }
+
+    // Attaching a response searches for the record's references, even if they cannot be read.
+    let unknown = records(&proxy, &["--state", "unknown"]);
+    assert_eq!(unknown.len(), 3);
+    for mut row in unknown {
+        row["verdict"] = json!("executed");
+        row["status"] = json!(201);
+        let output = apply_verdicts(&proxy, &[row], &["--dry-run"]);
+        assert!(output.stderr.contains(warning), "{output:?}");
+    }
 }
 
 fn takeover(backend: &Backend) {

@@ -1,6 +1,7 @@
 //! Keys, settings and assertions for encrypted records.
 
 use crate::{
+    backend::Backend,
     client::Req,
     proxy::{Proxy, ProxyBuilder},
     upstream::{Script, Upstream},
@@ -36,6 +37,36 @@ pub fn with_keys(builder: ProxyBuilder, keys: &str) -> ProxyBuilder {
     builder
         .set("store", &format!("encryption_key = {keys}"))
         .set("store", &format!("hash_key = {HASH_KEY:?}"))
+}
+
+/// Stores `order-1` to `order-32`, of which the first two are unknown, and restarts with both keys
+/// replaced. `order-7` then executes again, and its new record, which is unknown, is the only one
+/// whose reference can be read. `backend` must be durable.
+pub fn proxy_with_replaced_keys(backend: &Backend, upstream: &Upstream) -> Proxy {
+    let pay = |proxy: &Proxy, number: u32, status: u16| {
+        upstream.set_script(Script::on_request(move |exchange| {
+            exchange.execute();
+            exchange.respond(status, &[], b"");
+        }));
+        let request = Req::pay(&format!("order-{number}"));
+        assert_eq!(proxy.send(&request).status, status);
+    };
+    let builder = backend.proxy(upstream).defaults("reference = ['key']");
+
+    let before = with_keys(builder.clone(), &format!("{KEY:?}")).start();
+    for number in 1..=32 {
+        pay(&before, number, if number <= 2 { 502 } else { 201 });
+    }
+    drop(before);
+
+    let proxy = builder
+        .set("store", &format!("encryption_key = {OTHER:?}"))
+        .set("store", &format!("hash_key = {CANARY_KEY:?}"))
+        .flag("--accept-config-change")
+        .start();
+    pay(&proxy, 7, 502);
+    assert_eq!(upstream.executions("order-7"), 2);
+    proxy
 }
 
 /// Asserts that a retry gets `outcome-unknown` and no part of the stored response.

@@ -343,6 +343,8 @@ fn unreadable_record(backend: &Backend) {
         );
         assert!(record["problem"].is_string());
         assert!(list_all(&proxy, "state=unknown").is_empty());
+        let searched = get(&proxy, "/records?search=order-1&state=completed").json();
+        assert_eq!(searched["unreadable_references"], 1, "{searched}");
         assert_eq!(
             get(&proxy, &format!("/records/{id}")).json()["state"],
             json!("unreadable")
