@@ -32,6 +32,21 @@ export function untrustedBlock(text) {
   return element("pre", { tabindex: 0 }, visible);
 }
 
+/**
+ * Puts `text` on the clipboard after a click on `button`, and returns whether the browser allowed
+ * it. `navigator.clipboard` would not do, because plain HTTP has it only on a loopback address.
+ */
+export function copyText(text, button) {
+  const source = element("textarea", { readonly: "" }, text);
+  button.after(source);
+  source.select();
+  const isCopied = document.execCommand("copy");
+
+  source.remove();
+  button.focus();
+  return isCopied;
+}
+
 /** The route name under which the admin API reports the requests that match no route. */
 const DEFAULTS = "_defaults";
 

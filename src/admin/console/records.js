@@ -8,7 +8,14 @@ import { findRecord } from "./api.js";
 import { byId, countRecords } from "./dom.js";
 import { RECORD_PREFIX, isResolvable, showDetails } from "./record.js";
 import { confirmResolution } from "./resolve.js";
-import { isRecordId, listWarning, matchingPages, parseList, quote } from "./search.js";
+import {
+  isRecordId,
+  listWarning,
+  matchingPages,
+  parseList,
+  pastedList,
+  unreadableWarning,
+} from "./search.js";
 import { addRows, listedRecords, removeRows } from "./table.js";
 
 /** No further page is loaded once this many records match. */
@@ -18,6 +25,9 @@ const SEARCH_DELAY_MS = 200;
 const NO_RECORD =
   "A refused request leaves no record, and a record may have been released or have expired.";
 const LOOK_UNDER_ALL = "Other records are under All.";
+const LIST_HINT =
+  "A list matches whole references. To find a part or a request ID, remove the double quotes. " +
+  "Put them around a reference that contains a comma.";
 
 /** The views, by URL fragment. A scan reads the whole store, so it starts only when asked. */
 const VIEWS = {
@@ -65,6 +75,13 @@ const view = () => VIEWS[viewHash];
 function stopLoading() {
   loading.abort();
   loading = new AbortController();
+}
+
+/** Stops any load, and removes what it has found. */
+function discardSearch() {
+  stopLoading();
+  removeRows();
+  byId("unreadable").textContent = "";
 }
 
 export const isRecordsPage = (hash) => hash in VIEWS || hash.startsWith(RECORD_PREFIX);
@@ -126,16 +143,14 @@ function resetSearch(delayMs = 0) {
     return;
   }
 
-  stopLoading();
-  removeRows();
+  discardSearch();
   showStatus({ placeholder: "Choose Search to read the store. A large one can take a minute." });
 }
 
 /** Stops any load, and empties the page. */
 export function closeRecords() {
   viewHash = null;
-  stopLoading();
-  removeRows();
+  discardSearch();
   clearVerdictResults();
 }
 
@@ -146,10 +161,9 @@ function clearVerdictResults() {
 
 /** Lists the records that match the search, after `delayMs` without another call. */
 async function load(delayMs = 0) {
-  stopLoading();
+  discardSearch();
   const { signal } = loading;
 
-  removeRows();
   showStatus({ placeholder: "Loading…" });
   await new Promise((resolve) => setTimeout(resolve, delayMs));
 
@@ -173,6 +187,7 @@ async function loadById(id, signal) {
 
 async function loadMatches(query, signal) {
   let scanned = 0;
+  let unreadable = 0;
   const progress = () => (view().isScan ? `Read ${countRecords(scanned)}` : "");
   const showProgress = () => {
     if (!view().isScan) return;
@@ -184,6 +199,8 @@ async function loadMatches(query, signal) {
     signal.throwIfAborted();
     addRows(page.records);
     scanned += page.scanned;
+    unreadable += page.unreadable_references;
+    byId("unreadable").textContent = unreadableWarning(unreadable, "a search can miss a match");
 
     if (page.cursor && listedRecords().length >= ROW_LIMIT) {
       const warning = "There may be more records. Narrow the search, or resolve these first.";
@@ -207,7 +224,7 @@ function noMatchText(query, list) {
 
   const { noMatch, noMatchHint } = view();
   const sentences = [`${noMatch} ${list ? "this list" : `“${query}”`}.`, noMatchHint];
-  if (list) sentences.push("Put double quotes around a reference that contains a comma.");
+  if (list) sentences.push(LIST_HINT);
   return sentences.join(" ");
 }
 
@@ -271,17 +288,21 @@ byId("stop").addEventListener("click", () => {
 
 search.addEventListener("input", () => resetSearch(SEARCH_DELAY_MS));
 
-// A pasted spreadsheet column becomes a list. The browser would replace its line breaks with
-// spaces. It replaces all of the text, because an earlier list was for another verdict.
-search.addEventListener("paste", (event) => {
-  const text = event.clipboardData.getData("text");
-  if (!text.includes("\n")) return;
-
+/**
+ * Handles a paste or a drop. Its list replaces all of the text, because an earlier list was for
+ * another verdict.
+ */
+function replaceWithList(event) {
   event.preventDefault();
-  search.value = text.split(/\r?\n/).map(quote).join(", ");
+  const transfer = event.clipboardData ?? event.dataTransfer;
+  search.value = pastedList(transfer.getData("text"));
+
   // A change by a script fires no `input` event.
   resetSearch();
-});
+}
+
+search.addEventListener("paste", replaceWithList);
+search.addEventListener("drop", replaceWithList);
 
 // The slash key moves the focus to the search field.
 addEventListener("keydown", (event) => {

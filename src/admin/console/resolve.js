@@ -4,6 +4,7 @@
 import { recordPages, request } from "./api.js";
 import { byId, countRecords, element, untrusted } from "./dom.js";
 import { displayName, isStoredRejection, referenceValues } from "./record.js";
+import { findsParts, unreadableWarning } from "./search.js";
 
 const RECORD_CHANGED =
   "Your verdict was not applied, because the record changed after you listed it. " +
@@ -36,6 +37,7 @@ export function confirmResolution(records, executed) {
   const action = `Mark ${countRecords(records.length)} as ${verdictName(executed)}`;
   byId("resolve-title").textContent = `${action}?`;
   byId("resolve-records").replaceChildren(...nameList(records));
+  byId("partial-search").textContent = partialSearchWarning(byId("search").value.trim());
   byId("confirm").textContent = action;
   byId("confirm").className = executed ? "primary" : "primary danger";
 
@@ -47,6 +49,14 @@ export function confirmResolution(records, executed) {
 
   updateForm();
   dialog.showModal();
+}
+
+function partialSearchWarning(query) {
+  if (!findsParts(query)) return "";
+  return (
+    `The search for “${query}” also finds parts of references and IDs. ` +
+    "Check that you mean each of these records, or cancel and paste whole references."
+  );
 }
 
 /** Returns nodes with the names of `records`, separated by commas. */
@@ -143,17 +153,21 @@ function normalizedReferences(record) {
 }
 
 /**
- * Returns those of `records` that share a reference with a record of another caller, who may have
- * sent their order ID. Lists the whole store, because the other record may be completed.
+ * Returns as `shared` those of `records` that share a reference with a record of another caller,
+ * who may have sent their order ID. Lists the whole store, because the other record may be
+ * completed. `unreadable` counts the records whose references could not be compared.
  */
 async function sharingReference(records) {
   const callersByReference = new Map();
   for (const reference of records.flatMap(normalizedReferences)) {
     callersByReference.set(reference, new Set());
   }
-  if (!callersByReference.size) return [];
+  const hasUnreadable = records.some((record) => record.problem);
+  if (!callersByReference.size && !hasUnreadable) return { shared: [], unreadable: 0 };
 
+  let unreadable = 0;
   for await (const page of recordPages({})) {
+    unreadable += page.unreadable_references;
     for (const other of page.records) {
       for (const reference of normalizedReferences(other)) {
         callersByReference.get(reference)?.add(other.caller);
@@ -161,7 +175,7 @@ async function sharingReference(records) {
     }
   }
 
-  const sharing = [];
+  const shared = [];
   for (const record of records) {
     for (const reference of normalizedReferences(record)) {
       // The listing may no longer have included this record.
@@ -169,34 +183,36 @@ async function sharingReference(records) {
       callers.add(record.caller);
 
       if (callers.size > 1) {
-        sharing.push(record);
+        shared.push(record);
         break;
       }
     }
   }
-  return sharing;
+  return { shared, unreadable };
 }
 
 /**
- * Returns why `records` must not get a response, or an empty string. If a reference is shared, this
- * also shows the checkbox with which the operator can override the refusal.
+ * Returns a `refusal` if `records` must not get a response, and otherwise a `warning` if the check
+ * was incomplete. If a reference is shared, this also shows the checkbox with which the operator
+ * can override the refusal.
  */
-async function refusal(records) {
-  let shared;
+async function checkReferences(records) {
+  let shared, unreadable;
   try {
-    shared = await sharingReference(records);
+    ({ shared, unreadable } = await sharingReference(records));
   } catch (error) {
-    return error.message;
+    return { refusal: error.message };
   }
 
+  const warning = unreadableWarning(unreadable, "another caller may have the same reference");
   byId("force-field").hidden = !shared.length;
-  if (!shared.length) return "";
+  if (!shared.length) return { warning };
 
   const names = shared.map(displayName).join(", ");
-  return (
-    "Another caller has a record with the same reference. " +
-    `Check whose operation this is: ${names}`
-  );
+  const refusal =
+    `Another caller has a record with the same reference. ${warning} ` +
+    `Check whose operation this is: ${names}`;
+  return { refusal };
 }
 
 function setBusy(isBusy) {
@@ -211,9 +227,9 @@ dialog.addEventListener("submit", async (event) => {
   setBusy(true);
 
   const needsCheck = status && !byId("force").checked;
-  const error = needsCheck ? await refusal(pending.records) : "";
-  byId("resolve-error").textContent = error;
-  if (error) {
+  const { refusal = "", warning } = needsCheck ? await checkReferences(pending.records) : {};
+  byId("resolve-error").textContent = refusal;
+  if (refusal) {
     setBusy(false);
     return;
   }
@@ -225,6 +241,7 @@ dialog.addEventListener("submit", async (event) => {
     change.content_type = "application/json";
   }
   await resolveAll(pending, change);
+  if (warning) byId("failures").append(element("li", {}, warning));
 
   setBusy(false);
   dialog.close();

@@ -1,26 +1,32 @@
 // Finds the records that match the text in the search box.
 
 import { findRecord, recordPages } from "./api.js";
+import { countRecords } from "./dom.js";
 import { referenceValues } from "./record.js";
 
 /** How many values a warning about a list names. */
 const MAX_NAMED_VALUES = 20;
 /** Matches one value of a list. Group 1 captures a quoted value, and group 2 a plain one. */
-const LIST_VALUE = /"((?:[^"]|"")+)"|([^,\s][^,]*)/g;
+const LIST_VALUE = /"((?:[^"]|"")*)"|([^,\s][^,]*)/g;
+const QUOTED_VALUE = /^"(?:[^"]|"")*"$/;
 
 export const isRecordId = (query) => /^[0-9a-f]{64}$/i.test(query);
+
+/** Returns whether the search for `query` also finds parts of references and IDs. */
+export const findsParts = (query) => Boolean(query) && !isRecordId(query) && !parseList(query);
 
 /**
  * Returns the set of values in a comma-separated list, and reverses `quote` for each. Returns null
  * if `query` is neither a list nor one quoted value.
  */
 export function parseList(query) {
-  if (!/,|^".+"$/.test(query)) return null;
+  if (!/,|^".*"$/.test(query)) return null;
 
   const values = new Set();
   for (const [, quoted, plain] of query.matchAll(LIST_VALUE)) {
-    values.add(quoted ? quoted.replaceAll('""', '"') : plain.trim());
+    values.add(quoted?.replaceAll('""', '"') ?? plain.trim());
   }
+  values.delete("");
   return values;
 }
 
@@ -28,9 +34,30 @@ export function parseList(query) {
  * Quotes a value as in CSV. Otherwise the reference `x,order-2` would select another client's
  * `order-2`.
  */
-export function quote(value) {
-  if (!/[,"]/.test(value)) return value;
-  return `"${value.replaceAll('"', '""')}"`;
+const quote = (value) => `"${value.replaceAll('"', '""')}"`;
+
+/**
+ * Returns the query for pasted text, which is always a list. Blank text gives an empty list,
+ * because an empty query would match every record.
+ */
+export function pastedList(text) {
+  const lines = text.split(/[\r\n]/).map((line) => line.trim());
+  if (lines.length === 1 && parseList(lines[0])) return lines[0];
+
+  const quoteOnce = (line) => (QUOTED_VALUE.test(line) ? line : quote(line));
+  return lines.filter(Boolean).map(quoteOnce).join(", ") || quote("");
+}
+
+/** Returns `values` as lines of text, from which `pastedList` gets exactly the same values. */
+export function copiedList(values) {
+  const needsQuotes = (value) => /^["\s]|\s$/.test(value);
+  return values.map((value) => `${needsQuotes(value) ? quote(value) : value}\n`).join("");
+}
+
+/** Returns the warning about `count` records whose references cannot be read, or "" for none. */
+export function unreadableWarning(count, consequence) {
+  if (!count) return "";
+  return `The references of ${countRecords(count)} could not be read, so ${consequence}.`;
 }
 
 /**
@@ -65,10 +92,12 @@ async function withOutcome(record, signal) {
   return (await findRecord(record.id, signal)) ?? record;
 }
 
-/** Returns the values by which a list can select `record`. */
+/**
+ * Returns the values by which a list can select `record`. The request ID and the trace ID are not
+ * among them, because one that equals another record's reference would get that record's verdict.
+ */
 function identifiers(record) {
-  const { id, stamp, path, request_id, trace_id } = record;
-  return [id, stamp, path, request_id, trace_id, ...referenceValues(record)];
+  return [record.id, record.stamp, record.path, ...referenceValues(record)];
 }
 
 /**

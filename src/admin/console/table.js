@@ -3,14 +3,25 @@
 import {
   absoluteTime,
   byId,
+  copyText,
   countRecords,
   element,
+  pluralize,
   relativeTime,
   routeLabel,
   untrusted,
 } from "./dom.js";
-import { displayName, isResolvable, recordUrl, references, shortId, stateBadge } from "./record.js";
+import {
+  displayName,
+  isResolvable,
+  recordUrl,
+  referenceValues,
+  references,
+  shortId,
+  stateBadge,
+} from "./record.js";
 import { confirmResolution } from "./resolve.js";
+import { copiedList } from "./search.js";
 
 const EXPIRY_WARNING_MS = 3_600_000;
 
@@ -92,12 +103,17 @@ function detailsLink(record) {
 const selectableRows = () => rows.filter((row) => row.checkbox);
 const selectedRecords = () => rows.filter((row) => row.checkbox?.checked).map((row) => row.record);
 
+/** Returns the first reference of each row that has one. */
+const leadReferences = () => rows.flatMap((row) => referenceValues(row.record).slice(0, 1));
+
 function updateSelection() {
   const count = selectedRecords().length;
   const selectable = selectableRows().length;
   const summary = `${count} of ${countRecords(selectable)} selected`;
 
   byId("records-table").hidden = !rows.length;
+  byId("copy").hidden = !leadReferences().length;
+  byId("copied").textContent = "";
   byId("selection").textContent = selectable ? summary : "";
   byId("select-all").hidden = !selectable;
   byId("select-all").checked = count > 0 && count === selectable;
@@ -125,6 +141,18 @@ byId("records-table").addEventListener("keydown", (event) => {
   event.preventDefault();
   const neighbor = row.closest("table").rows[row.rowIndex + step];
   neighbor?.querySelector("input, a").focus();
+});
+
+byId("copy").addEventListener("click", ({ target }) => {
+  const values = leadReferences();
+  const omitted = rows.length - values.length;
+
+  let message = `Copied ${pluralize(values.length, "reference")}.`;
+  if (omitted) message += ` Left out ${countRecords(omitted)} without a readable reference.`;
+
+  const isCopied = copyText(copiedList(values), target);
+  byId("copied").className = `notice ${isCopied && !omitted ? "success" : "warning"}`;
+  byId("copied").textContent = isCopied ? message : "The browser did not allow the page to copy.";
 });
 
 byId("selected-executed").addEventListener("click", () =>

@@ -14,7 +14,9 @@ function launch() {
     throw new Error(`none of ${NAMES.join(", ")} is on PATH; tests/run --install installs Chromium`);
   }
   // Playwright already disables background networking. The resolver rule keeps all other traffic on this machine.
-  const loopbackOnly = "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost";
+  // The browser takes `remote.test` for another host, so plain HTTP is not a secure context there.
+  const loopbackOnly =
+    "--host-resolver-rules=MAP remote.test 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost";
   const args = ["--disable-gpu", "--disable-quic", "--no-proxy-server", loopbackOnly];
   return chromium.launch({ executablePath, args });
 }

@@ -94,6 +94,16 @@ async function pasteColumn(page, lines) {
   await press(page, "Control+V");
 }
 
+/** Drops `text` on the search box, as if it had been dragged from another window. */
+async function dropText(page, text) {
+  const { x, y } = await page.getByLabel("Search").boundingBox();
+  const data = { items: [{ mimeType: "text/plain", data: text }], dragOperationsMask: 1 };
+  const session = await page.context().newCDPSession(page);
+  for (const type of ["dragEnter", "dragOver", "drop"]) {
+    await session.send("Input.dispatchDragEvent", { type, x: x + 100, y: y + 10, data });
+  }
+}
+
 /** Delays the requests that match `pattern` until the returned function is called. */
 async function holdRequests(page, pattern) {
   let resume;
@@ -172,6 +182,99 @@ const scenarios = {
     resumeVerdicts();
     await waitForText(page, "Marked 5 records as executed.");
     assert.deepEqual(await listedReferences(page), []);
+  },
+
+  async singleReference(browser) {
+    const page = await openQueue(browser, 12, CLIPBOARD);
+    const search = page.getByLabel("Search");
+    const expectRows = async (...references) => {
+      await waitForText(page, `0 of ${references.length} record`);
+      assert.deepEqual((await listedReferences(page)).sort(), references);
+    };
+
+    await search.fill("order-1");
+    await expectRows("order-1", "order-10", "order-11", "order-12", "order-2");
+    await prepareVerdict(page, "not executed");
+    await waitForText(page, "The search for “order-1” also finds parts of references and IDs.");
+    await button(page, "Cancel").click();
+
+    await pasteColumn(page, ["order-3, order-1"]);
+    await expectRows("order-1", "order-3");
+
+    await dropText(page, "order-1");
+    await expectRows("order-1");
+
+    for (const text of [" ", "\n", "order"]) {
+      await pasteColumn(page, [text]);
+      await waitForText(page, "No unknown record matches this list.");
+      await expectNoAction(page);
+    }
+
+    await search.fill("other");
+    await pasteColumn(page, ["order-1"]);
+    await expectRows("order-1");
+    await prepareVerdict(page, "not executed");
+    assert.equal(await page.getByText("also finds parts").count(), 0);
+    await button(page, "Mark 1 record as not executed").click();
+    await waitForText(page, "Marked 1 record as not executed.");
+  },
+
+  async copyReferences(browser) {
+    const references = JSON.parse(argument);
+    const page = await openQueue(browser, references.length + 1);
+    const search = page.getByLabel("Search");
+    assert.equal(await page.evaluate(() => typeof navigator.clipboard), "undefined");
+    const copyAndPaste = async (message) => {
+      await button(page, "Copy references").click();
+      await page.getByText(message, { exact: true }).waitFor();
+      await search.press("Control+V");
+    };
+
+    await copyAndPaste(`Copied ${references.length} references. Left out 1 record without a readable reference.`);
+    await waitForText(page, `0 of ${references.length} records`);
+    assert.deepEqual((await listedReferences(page)).sort(), [...references].sort());
+
+    // None of the references may come back as `order-2`.
+    for (const reference of references) {
+      await search.fill(`"${reference.replaceAll('"', '""')}"`);
+      await waitForText(page, "0 of 1 record");
+      await copyAndPaste("Copied 1 reference.");
+      await page.getByText("Copied").waitFor({ state: "hidden" });
+      await waitForText(page, "0 of 1 record");
+      assert.deepEqual(await listedReferences(page), [reference]);
+    }
+  },
+
+  async replacedKeys(browser) {
+    const page = await open(browser, CLIPBOARD);
+    const warning = (count) => `The references of ${count} records could not be read, so`;
+    await page.route(/\/records\?/, (route) => route.continue({ url: route.request().url().replace("limit=500", "limit=1") }));
+    await signIn(page);
+    await goTo(page, "Records");
+
+    for (const [view, count] of [["Unknown", 2], ["Server errors", 30], ["All", 32]]) {
+      await chooseView(page, view);
+      await page.locator("#views [aria-current=true]", { hasText: view }).waitFor();
+
+      for (const enter of [() => page.getByLabel("Search").fill("order-404"), () => pasteColumn(page, ["order-404"])]) {
+        await enter();
+        await press(page, "Enter");
+        await waitForText(page, /No .* matches/);
+        assert.equal(await page.locator("#unreadable").textContent(), `${warning(count)} a search can miss a match.`);
+      }
+    }
+
+    await page.getByLabel("Search").fill("order-7");
+    assert.equal(await page.getByText("could not be read").count(), 0);
+    await scanFor(page, "order-7");
+    assert.deepEqual(await listedReferences(page), ["order-7"]);
+    await waitForText(page, warning(32));
+    await screenshot(page, "unreadable-references");
+
+    await prepareVerdict(page, "executed");
+    await page.getByLabel("Status to replay").fill("201");
+    await button(page, "Mark 1 record as executed").click();
+    await waitForText(page, `${warning(32)} another caller may have the same reference.`);
   },
 
   async readToken(browser) {
@@ -310,8 +413,8 @@ const scenarios = {
   async markup(browser) {
     const page = await openQueue(browser, 1, { colorScheme: "dark" });
     assert.deepEqual(await listedReferences(page), [argument]);
-    // Search box, Refresh, select all, first row, its record ID.
-    await press(page, "/", "Tab", "Tab", "ArrowDown", "Tab", "Enter");
+    // Search box, Refresh, Copy references, select all, first row, its record ID.
+    await press(page, "/", "Tab", "Tab", "Tab", "ArrowDown", "Tab", "Enter");
     await waitForText(page, "request-7");
     await screenshot(page, "details");
     await press(page, "Tab", "Enter");

@@ -14,6 +14,7 @@ use crate::{
     support::{
         backend::{Backend, on_stores},
         client::Req,
+        encryption::proxy_with_replaced_keys,
         proxy::{ADMIN_TOKEN, Proxy, ProxyBuilder, binary},
         redis::RedisServer,
         sync::Latch,
@@ -148,6 +149,62 @@ fn verdict_reaches_only_the_pasted_references_in_every_view() {
             assert_eq!(upstream.executions(order), 1, "{view}: {order}");
         }
     }
+}
+
+#[test]
+fn one_pasted_or_dropped_reference_selects_only_its_own_record() {
+    let (upstream, redis) = (Upstream::payments(), RedisServer::start());
+    let proxy = builder(&upstream, &redis).start();
+    let lost = payment("order-1", "order-1");
+    upstream.set_script(Script::on_request(|exchange| {
+        exchange.respond(502, &[], b"")
+    }));
+    proxy.send(&lost).expect(502, "", "unknown");
+    let booked: Vec<_> = (2..=12).map(|number| format!("order-{number}")).collect();
+    for order in &booked {
+        let mut request = payment(order, order);
+        if order == "order-2" {
+            request = request.header("X-Request-Id", "order-1");
+        }
+        make_unknown(&proxy, &upstream, &request);
+    }
+
+    browse("singleReference", &proxy, "");
+
+    proxy.send(&lost).expect(201, "", "executed");
+    for order in &booked {
+        proxy
+            .send(&payment(order, order))
+            .expect(409, "outcome-unknown", "unknown");
+    }
+    assert_eq!(upstream.executions_total(), 12);
+}
+
+#[test]
+fn references_copied_over_plain_http_select_the_same_records() {
+    let (upstream, redis) = (Upstream::payments(), RedisServer::start());
+    let proxy = builder(&upstream, &redis).start();
+    let references = ["order-2", "x,order-2", " order-2 ", "\"order-2\""];
+    for (index, reference) in references.iter().enumerate() {
+        make_unknown(&proxy, &upstream, &payment(&format!("k{index}"), reference));
+    }
+    make_unknown(&proxy, &upstream, &Req::pay("no-reference"));
+
+    let address = proxy.admin_address().replace("127.0.0.1", "remote.test");
+    browse_url(
+        "copyReferences",
+        &format!("http://{address}/ui"),
+        ADMIN_TOKEN,
+        &json!(references).to_string(),
+    );
+}
+
+#[test]
+fn every_search_counts_the_references_that_it_cannot_read() {
+    let upstream = Upstream::payments();
+    let proxy = proxy_with_replaced_keys(&Backend::Embedded, &upstream);
+
+    browse("replacedKeys", &proxy, "");
 }
 
 /// Starts a proxy on which `order-1` is unknown, `order-2` is a server error and `order-3` is paid.
