@@ -13,6 +13,7 @@ mod console;
 mod error;
 mod extract;
 mod openapi;
+mod operator;
 pub(crate) mod printable;
 mod problems;
 mod readiness;
@@ -43,9 +44,10 @@ use tokio::{
 
 use self::{
     api_types::{ReloadQuery, Reloaded},
-    auth::{Auth, Operator},
+    auth::Auth,
     error::ApiError,
     extract::Json,
+    operator::Operator,
     readiness::{NotReady, ReadinessCheck, StoreCheck},
     token_file::TokenFile,
 };

@@ -13,7 +13,7 @@ use oncegate_core::idempotency::RecordId;
 
 use super::{
     api_types::PurgeRequest,
-    auth::{Operator, Role},
+    operator::{Operator, Role},
 };
 use crate::telemetry::{LogLimiter, log::AUDIT_TARGET};
 

@@ -12,31 +12,12 @@ use http::{HeaderMap, Method, StatusCode, header};
 use oncegate_core::idempotency::identity::caller::bearer_token;
 use sha2::{Digest, Sha256};
 
-use super::{Settings, audit::RejectionLog, error::ApiError};
-
-/// What a token allows.
-#[derive(Clone, Copy, Debug, strum::AsRefStr)]
-#[strum(serialize_all = "lowercase")]
-pub(super) enum Role {
-    Read,
-    Admin,
-}
-
-impl Role {
-    fn allows(self, method: &Method) -> bool {
-        match self {
-            Self::Read => method == Method::GET || method == Method::HEAD,
-            Self::Admin => true,
-        }
-    }
-}
-
-/// The sender of an authorized request, which has it as an extension.
-#[derive(Clone, Copy)]
-pub(super) struct Operator {
-    pub(super) peer: SocketAddr,
-    pub(super) role: Role,
-}
+use super::{
+    Settings,
+    audit::RejectionLog,
+    error::ApiError,
+    operator::{Operator, Role},
+};
 
 struct Token {
     /// Hashes are compared so that timing reveals neither the token's content nor its length.

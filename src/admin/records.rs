@@ -30,9 +30,9 @@ use super::{
         ListQuery, PurgePage, PurgeRequest, RecordPage, ReleaseRequest, ResolveRequest, StateChange,
     },
     audit,
-    auth::Operator,
     error::ApiError,
     extract::{Json, RecordPath},
+    operator::Operator,
 };
 use crate::{
     store::{IndexProgress, StoreError},

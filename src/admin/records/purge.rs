@@ -19,8 +19,8 @@ use crate::{
     admin::{
         api_types::{PurgePage, PurgeRequest, RecordInfo},
         audit,
-        auth::Operator,
         error::ApiError,
+        operator::Operator,
     },
     store::{Cursor, ListedRecord, LoadError, Store, StoreError, backend::Selection},
     telemetry::timestamp,

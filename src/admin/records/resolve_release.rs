@@ -19,7 +19,7 @@ use oncegate_core::idempotency::{
 
 use super::change::Change;
 use crate::{
-    admin::{api_types::StateChange, audit::AuditEntry, auth::Operator, error::ApiError},
+    admin::{api_types::StateChange, audit::AuditEntry, error::ApiError, operator::Operator},
     store::{
         Store, StoreError,
         retry::{RetriedSwap, swap_with_retry},

@@ -15,9 +15,9 @@ use crate::{
         Admin,
         api_types::{ShownBody, ShownResponse},
         audit,
-        auth::Operator,
         error::ApiError,
         extract::{Json, RecordPath},
+        operator::Operator,
     },
     store::StoreError,
     upstream::{
