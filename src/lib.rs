@@ -31,6 +31,7 @@ mod app;
 mod cli;
 mod config;
 mod failpoint;
+mod host_port;
 mod http_client;
 mod jwt;
 mod proxy;
@@ -50,12 +51,3 @@ pub use cli::Cli;
 
 /// A type-erased error.
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
-
-/// Formats `host:port`, with an IPv6 address in brackets.
-fn format_host_port(host: &str, port: u16) -> String {
-    if host.contains(':') {
-        format!("[{host}]:{port}")
-    } else {
-        format!("{host}:{port}")
-    }
-}

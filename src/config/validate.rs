@@ -41,7 +41,7 @@ use super::{
     value::{List, Located, Span},
 };
 use crate::{
-    format_host_port,
+    host_port::format_host_port,
     proxy::ListenAddress,
     store::Rotation,
     telemetry::log,

@@ -5,7 +5,7 @@ use std::{path::PathBuf, time::Duration};
 use oncegate_core::idempotency::{HashKey, Keyring};
 
 use super::credentials::{Credentials, Rotation};
-use crate::{format_host_port, tls};
+use crate::{host_port::format_host_port, tls};
 
 /// The validated `[store]` settings.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -10,7 +10,7 @@ use ipnet::{IpNet, Ipv4Net};
 
 use crate::{
     config::value::{FromText, ParseError},
-    format_host_port,
+    host_port::format_host_port,
     proxy::ListenAddress,
     upstream::Target,
 };

@@ -9,7 +9,8 @@ use oncegate_core::idempotency::RouteName;
 use super::address::parse_host_port;
 use crate::{
     config::value::{FromText, ParseError},
-    format_host_port, jwt,
+    host_port::format_host_port,
+    jwt,
 };
 
 const OTLP_HTTP_PORT: u16 = 4318;

@@ -12,6 +12,7 @@ use crate::support::repo::{list_files, read_repo_file, repo_root};
 const LAYERS: &[(&str, &str)] = &[
     ("idempotency", ""),
     ("sys", ""),
+    ("host_port", ""),
     ("runtime", "sys"),
     ("failpoint", "idempotency"),
     ("tls", "idempotency"),
@@ -23,7 +24,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("jwt", "idempotency tls http_client telemetry"),
     (
         "store",
-        "idempotency sys runtime failpoint tls routes data_loss telemetry",
+        "idempotency sys host_port runtime failpoint tls routes data_loss telemetry",
     ),
     (
         "upstream",
@@ -43,7 +44,7 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "config",
-        "idempotency tls routes report telemetry jwt store upstream proxy server admin",
+        "idempotency host_port tls routes report telemetry jwt store upstream proxy server admin",
     ),
     (
         "app",
