@@ -25,7 +25,7 @@ use crate::{
     admin::{Admin, ReloadRequest},
     config::{Diagnostic, Revision, Settings, Severity},
     jwt::Verifier,
-    proxy::{ConfigSnapshot, ListenAddress, Proxy},
+    proxy::{ConfigSnapshot, Proxy},
     runtime::{
         memory_budget::MemoryBudget,
         shutdown::{Phase, Shutdown},
@@ -39,7 +39,7 @@ use crate::{
     upstream::{Monitor, Upstream},
 };
 pub(crate) use crate::{
-    proxy::{rejection_status, simulated},
+    proxy::{ListenAddress, rejection_status, simulated},
     runtime::workers,
     store::{checks::id_settings::ChangePermission, migrate},
 };

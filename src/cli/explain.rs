@@ -9,7 +9,7 @@ use std::path::PathBuf;
 
 use oncegate_core::idempotency::{
     WallMillis,
-    identity::caller::{UpstreamIdentity, VerifiedIdentity},
+    identity::caller::{PeerTrust, UpstreamIdentity, VerifiedIdentity, strip_untrusted_headers},
     probe::verdict,
 };
 
@@ -19,9 +19,9 @@ use crate::{app::sample_probe::SampleProbe, config::Settings};
 
 /// Show how oncegate would handle a request
 ///
-/// Prints the matching route and its policy, whether the request is protected, how the caller is
-/// identified, the fingerprint and the record ID. Does not send the request or print credentials.
-/// Only --probe can print the key.
+/// Prints the matching route and its policy, whether the request is protected and what that
+/// assumes, how the caller is identified, the fingerprint and the record ID. Does not send the
+/// request or print credentials. Only --probe can print the key.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     /// Configuration file [default: $ONCEGATE_CONFIG, ./oncegate.toml, then
@@ -80,8 +80,12 @@ fn parse_time(text: &str) -> Result<WallMillis, &'static str> {
 }
 
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
-    let request = read_request(args)?;
+    let mut request = read_request(args)?;
     let loaded = config_lookup::load(args.config.as_deref(), "explain the request with")?;
+
+    // The proxy removes other spellings of a trusted header even if it trusts the peer.
+    let trusted_headers = &loaded.settings.proxy.trusted_headers;
+    strip_untrusted_headers(&mut request.headers, trusted_headers, PeerTrust::Trusted);
 
     let explanation = explanation::explain(&loaded.settings, &request);
     let explanation_exit = output::print(&explanation.text);

@@ -13,7 +13,7 @@ use oncegate_core::{
             stamp::Insertion,
         },
         message::{JsonPointer, Message},
-        policy::{Anonymous, BodyFormat, KeySource, ScopeRules, ScopeSource},
+        policy::{Anonymous, BodyFormat, KeySource, OnStoreDown, ScopeRules, ScopeSource},
         protocol::rejection::Rejection,
         record::reference,
     },
@@ -25,7 +25,7 @@ use super::{
     request::ExplainRequest,
 };
 use crate::{
-    app::rejection_status,
+    app::{ListenAddress, rejection_status},
     cli::{derive_id, output::pluralize},
     config::{Settings, format_duration, format_size},
     jwt::{self, JwksSource, KeySet, TokenError, Trust},
@@ -33,6 +33,9 @@ use crate::{
 
 const SHADOW_NOTE: &str = "forwarded unchanged and counted; the result in enforce mode would be:";
 const CANCEL_NOTE: &str = "never forwarded; gets 410 cancelled where a retry would be executed";
+const FORWARD_AUTH_CONDITION: &str = "the upstream accepts the credentials in the caller's lookup";
+const BYPASS_CONDITION: &str =
+    "the store is reachable; otherwise store_down = \"bypass\" forwards the request unprotected";
 
 /// What `explain --probe` needs in order to send the route's probe for a protected request.
 pub(super) struct Protected<'s> {
@@ -234,7 +237,7 @@ impl<'s> Explainer<'s, '_> {
         }
         let operation = self.identify(&key, &credentials)?;
 
-        self.add_protected_line();
+        self.add_protection();
         let caller = describe_caller(scope, &operation.caller, request, &credentials);
         self.add_caller(&caller);
         if let Some(note) = token_note {
@@ -308,9 +311,22 @@ impl<'s> Explainer<'s, '_> {
         })
     }
 
-    fn add_protected_line(&mut self) {
+    /// Says that the request is protected, and names the proxy's further conditions, which
+    /// `explain` cannot check.
+    fn add_protection(&mut self) {
+        let policy = &self.route.policy;
         let key = describe_key(self.route, self.request);
         self.line("protected", format!("yes: {key}"));
+
+        if let Some(condition) = describe_peer_condition(self.settings, self.request) {
+            self.line("assuming", condition);
+        }
+        if policy.scope.forward_auth.is_some() {
+            self.line("assuming", FORWARD_AUTH_CONDITION);
+        }
+        if policy.store_down == OnStoreDown::Bypass {
+            self.line("assuming", BYPASS_CONDITION);
+        }
     }
 
     /// Adds the `description` of the caller, and the headers that a retry must repeat.
@@ -352,7 +368,7 @@ impl<'s> Explainer<'s, '_> {
     }
 
     fn add_missing_identity(&mut self, auth_request: &str) {
-        self.add_protected_line();
+        self.add_protection();
         self.add_caller(&format!(
             "identified by forward-auth; `explain` does not send {auth_request}"
         ));
@@ -431,6 +447,32 @@ fn describe_key(route: &Route, request: &ExplainRequest) -> String {
         "by request-hash; an identical request is a retry until {} after this one ends",
         format_duration(policy.key.window)
     )
+}
+
+/// Says which peers may send the request's trusted headers. Returns `None` if it has none, or if
+/// every peer is trusted.
+///
+/// The trusted headers of other routes count too, because the proxy removes them on every route.
+fn describe_peer_condition(settings: &Settings, request: &ExplainRequest) -> Option<String> {
+    let proxy = &settings.proxy;
+    let networks = match proxy.listen {
+        ListenAddress::Tcp(_) => list(&proxy.trusted_proxies),
+        ListenAddress::Unix(_) => return None,
+    };
+
+    let sent: Vec<_> = request
+        .headers
+        .keys()
+        .filter(|name| proxy.trusted_headers.contains(name))
+        .collect();
+    if sent.is_empty() {
+        return None;
+    }
+
+    Some(format!(
+        "the peer is in server.trusted_proxies ({networks}); {} is accepted from no other",
+        list(&sent)
+    ))
 }
 
 struct Authenticated {
@@ -707,6 +749,17 @@ path = "/rpc"
 replay.echo = "json:/id"
 
 [[route]]
+name = "lookup"
+path = "/lookup"
+scope = ["forward-auth"]
+forward_auth = { request = "GET /me", identity = "json:/id" }
+
+[[route]]
+name = "bypass"
+path = "/bypass"
+store_down = "bypass"
+
+[[route]]
 name = "ask"
 path = "/ask"
 unknown = "probe"
@@ -732,6 +785,16 @@ probe = { path = "/ask/{key}", executed = [200, "3xx"], settle = "2m" }
             explanation.lines().any(|actual| actual == line),
             "no line {line:?} in\n{explanation}"
         );
+    }
+
+    #[test]
+    fn explanation_names_the_conditions_that_it_cannot_check() {
+        let headers = [HOST, AUTH, "Idempotency-Key: k"];
+        let explanation = |path| explanation_for("POST", path, &headers, None);
+
+        assert_line(&explanation("/lookup"), "assuming", FORWARD_AUTH_CONDITION);
+        assert_line(&explanation("/bypass"), "assuming", BYPASS_CONDITION);
+        assert!(!explanation("/ask").contains("assuming"));
     }
 
     #[test]

@@ -71,6 +71,32 @@ fn header_from_trusted_proxy_identifies_caller() {
 }
 
 #[test]
+fn explain_says_that_the_header_needs_a_trusted_peer() {
+    let upstream = Upstream::payments();
+    let explain = |config: &ProxyBuilder, header: &str| {
+        config.write();
+        let file = config.file();
+        let command = ["explain", "--config", file.to_str().unwrap()];
+        let request = ["POST", "/pay", "-H", "Idempotency-Key: k1", "-H", header];
+        run_cli_in(config.dir(), &[&command[..], &request].concat()).stdout
+    };
+    let config = proxy_builder(&upstream, false);
+
+    let text = explain(&config, "X-User-Id: alice");
+    let condition = "\nassuming     the peer is in server.trusted_proxies (192.0.2.0/24); \
+                     x-user-id is accepted from no other\n";
+    assert!(text.contains(condition), "{text}");
+
+    let text = explain(&config, "X_User_Id: alice");
+    assert!(text.contains("rejected: 400 caller-unknown"), "{text}");
+
+    let on_socket = config.set("server", "listen = 'unix:proxy.sock'");
+    let text = explain(&on_socket, "X-User-Id: alice");
+    assert!(text.contains("protected    yes"), "{text}");
+    assert!(!text.contains("assuming"), "{text}");
+}
+
+#[test]
 fn header_from_untrusted_peer_is_removed_on_all_routes() {
     let upstream = Upstream::payments();
     let proxy = proxy_builder(&upstream, false).start();
