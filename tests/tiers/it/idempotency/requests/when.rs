@@ -14,6 +14,7 @@ use crate::support::{
     client::Req,
     metrics::Scrape,
     proxy::{Proxy, ProxyBuilder, run_cli_in},
+    repo::{code_blocks, read_repo_file},
     report,
     shadow::{send_and_count, shadow_stats},
     sync::Latch,
@@ -218,6 +219,34 @@ fn unreadable_request_is_rejected_if_any_possible_route_would_protect_it() {
         }
     }
     assert_eq!(upstream.requests().len(), 0);
+}
+
+#[test]
+fn unreadable_request_of_the_reference_gets_the_three_documented_results() {
+    let page = "docs/reference/conditions.md";
+    let body = r#"{"method": "list", "method": "pay"}"#;
+    assert!(read_repo_file(page).contains(body));
+    let file = &code_blocks(page, "toml")[1];
+    let [_, pay, transfer] = file.split("[[route]]\n").collect::<Vec<_>>()[..] else {
+        panic!("expected two routes in {file}");
+    };
+
+    let upstream = Upstream::payments();
+    let start = |pay: &str| Proxy::builder(&upstream).route(pay).route(transfer).start();
+    let request = || Req::post("/rpc").auth("a").body(body);
+
+    let proxy = start(pay);
+    proxy
+        .send(&request().key("k"))
+        .expect(400, "request-invalid", "not-executed");
+    for _ in 0..2 {
+        proxy.send(&request()).expect(201, "", "");
+    }
+
+    start(&format!("{pay}key.required = true"))
+        .send(&request())
+        .expect(400, "request-invalid", "not-executed");
+    assert_eq!(upstream.executions_total(), 2);
 }
 
 #[test]
