@@ -248,7 +248,8 @@ const scenarios = {
   async replacedKeys(browser) {
     const page = await open(browser, CLIPBOARD);
     const warning = (count) => `The references of ${count} records could not be read, so`;
-    await page.route(/\/records\?/, (route) => route.continue({ url: route.request().url().replace("limit=500", "limit=1") }));
+    const withTinyPages = (route) => route.continue({ url: route.request().url().replace("limit=500", "limit=1") });
+    await page.route(/\/records\?/, withTinyPages);
     await signIn(page);
     await goTo(page, "Records");
 
