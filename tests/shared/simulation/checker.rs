@@ -135,7 +135,7 @@ pub(crate) fn classify(response: &ResponseSummary) -> Option<ResponseKind> {
             | ("in-progress", 409, IdempotencyStatus::InProgress) => ResponseKind::InProgress,
             ("key-reused", 422, IdempotencyStatus::Mismatch) => ResponseKind::Mismatch,
             (
-                "store-unavailable" | "overloaded" | "draining",
+                "store-unavailable" | "identity-unavailable" | "overloaded" | "draining",
                 503,
                 IdempotencyStatus::NotExecuted,
             ) => ResponseKind::Unavailable,

@@ -17,7 +17,7 @@ use super::{
         digest,
     },
     pacer::{Pacer, Step},
-    plan::Plan,
+    plan::{Plan, Scope},
     random::Random,
     upstream::{ATTEMPT_HEADER, request_body},
 };
@@ -29,13 +29,16 @@ use crate::support::{
 
 /// The number of regular callers. An equal number of others reuse their keys.
 const CALLERS: u64 = 16;
+/// With `forward-auth`, all tokens change after this many attempts of the whole run. Some lookups
+/// are then answered from the cache, and most retries have a new token.
+const ATTEMPTS_PER_TOKEN: u64 = 100;
 /// The client timeout while faults are being injected.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The client timeout after all faults are cleared.
 const FINAL_RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The path of the operations whose clients give up. Its route verifies callers by
-/// [`CALLER_HEADER`].
+/// The path of the operations whose clients give up. With [`Scope::Token`], its route verifies
+/// callers by [`CALLER_HEADER`].
 pub(crate) const CANCELLABLE_PATH: &str = "/cancellable-orders";
 pub(crate) const CALLER_HEADER: &str = "X-Caller";
 /// The lowest key of such an operation.
@@ -330,7 +333,11 @@ impl<'a> Worker<'a> {
         timeout: Duration,
     ) -> PendingAttempt {
         let id = self.ids.fetch_add(1, Ordering::SeqCst);
-        let request = request(id, operation, variant, proxy, is_cancellation);
+        let renewals = match self.plan.scope {
+            Scope::Token => 0,
+            Scope::ForwardAuth => id / ATTEMPTS_PER_TOKEN,
+        };
+        let request = request(id, operation, variant, proxy, is_cancellation, renewals);
         let sent = self.deployment.now();
         let reused = self.connections[proxy].take();
         let client = match reused {
@@ -421,6 +428,7 @@ fn request(
     variant: u8,
     proxy: usize,
     is_cancellation: bool,
+    renewals: u64,
 ) -> Vec<u8> {
     let Operation { caller, key } = operation;
     let body = request_body(operation, variant);
@@ -435,7 +443,7 @@ fn request(
     }
 
     format!(
-        "{head}Host: {HOST}\r\nAuthorization: Bearer caller-{caller}\r\n\
+        "{head}Host: {HOST}\r\nAuthorization: Bearer caller-{caller}-{renewals}\r\n\
          Idempotency-Key: \"soak-{key}\"\r\n{ATTEMPT_HEADER}: {id} {proxy} {variant}\r\n\
          Content-Type: text/plain\r\nContent-Length: {}\r\n\r\n{body}",
         body.len()

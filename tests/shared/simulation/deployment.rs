@@ -9,9 +9,9 @@ use std::{
 
 use super::{
     client::{CALLER_HEADER, CANCELLABLE_PATH},
-    plan::Plan,
+    plan::{Plan, Scope},
     store_servers::StoreServers,
-    upstream::RecordingUpstream,
+    upstream::{LOOKUP_PATH, RecordingUpstream},
     upstream_behavior::{MAX_EXECUTION, MAX_RESPONSE_BODY, RESPONSE_TIMEOUT},
 };
 use crate::support::{
@@ -166,14 +166,25 @@ fn configure(plan: &Plan, upstream: &RecordingUpstream) -> ProxyBuilder {
         .set("store", &format!("timeout = {}", millis(plan.lease / 4)))
         .defaults(&format!("lease = {}", millis(plan.lease)))
         .defaults(&format!("max_response_body = \"{MAX_RESPONSE_BODY}B\""));
-    if plan.give_ups_per_mille > 0 {
-        let route = format!(
-            "name = 'cancellable'\npath = '{CANCELLABLE_PATH}'\n\
-             scope = ['trusted-header:{CALLER_HEADER}']"
-        );
-        builder = builder
-            .set("server", "trusted_proxies = ['127.0.0.0/8']")
-            .route(&route);
+
+    match plan.scope {
+        Scope::ForwardAuth => {
+            let lookup = format!("{{ request = 'GET {LOOKUP_PATH}', identity = 'json:/id' }}");
+            builder = builder
+                .defaults("scope = ['forward-auth']")
+                .defaults(&format!("forward_auth = {lookup}"));
+        }
+        // Only a verified caller can cancel.
+        Scope::Token if plan.give_ups_per_mille > 0 => {
+            let route = format!(
+                "name = 'cancellable'\npath = '{CANCELLABLE_PATH}'\n\
+                 scope = ['trusted-header:{CALLER_HEADER}']"
+            );
+            builder = builder
+                .set("server", "trusted_proxies = ['127.0.0.0/8']")
+                .route(&route);
+        }
+        Scope::Token => {}
     }
 
     builder.binary = plan.binary.clone();

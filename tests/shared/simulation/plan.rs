@@ -32,6 +32,15 @@ impl StoreKind {
     }
 }
 
+/// How oncegate identifies the callers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Scope {
+    /// By their tokens, which never change.
+    Token,
+    /// By asking the upstream. Tokens change, also between the attempts of one operation.
+    ForwardAuth,
+}
+
 /// The parameters of one run.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
@@ -40,6 +49,7 @@ pub(crate) struct Plan {
     /// Seeds the operations, faults and upstream behaviour. `ONCEGATE_SOAK_SEED` overrides it.
     pub(crate) seed: u64,
     pub(crate) store: StoreKind,
+    pub(crate) scope: Scope,
     pub(crate) proxies: usize,
     /// The number of addresses on which the upstream listens.
     pub(crate) addresses: usize,
@@ -74,6 +84,7 @@ impl Plan {
             name: "Redis, AOF, 3 instances".to_owned(),
             seed: 1,
             store: StoreKind::Redis,
+            scope: Scope::Token,
             proxies: 3,
             addresses: 1,
             operations: 3_000,
@@ -106,6 +117,15 @@ impl Plan {
             faults: Fault::FOR_HEALTH_CHECKS.to_vec(),
             fault_count: 3 * Fault::FOR_HEALTH_CHECKS.len(),
             config: lines.map(|line| ("upstream".to_owned(), line)).to_vec(),
+            ..Self::redis()
+        }
+    }
+
+    /// Like `redis`, with the tutorial's scope.
+    pub(crate) fn forward_auth() -> Self {
+        Self {
+            name: "Redis, AOF, 3 instances, `forward-auth` with changing tokens".to_owned(),
+            scope: Scope::ForwardAuth,
             ..Self::redis()
         }
     }

@@ -29,6 +29,8 @@ use crate::support::{
 
 /// The value for `upstream.health_uri`.
 pub(crate) const HEALTH_PATH: &str = "/health";
+/// The path of `forward_auth.request`.
+pub(crate) const LOOKUP_PATH: &str = "/me";
 
 /// The upstream server. Dropping it closes the listeners and all connections.
 pub(crate) struct RecordingUpstream {
@@ -265,13 +267,34 @@ impl Connection<'_> {
     }
 
     fn serve(&mut self, head: &Head) -> Next {
-        if head.start_line.split(' ').nth(1) == Some(HEALTH_PATH) {
-            let is_healthy = self.shared.is_healthy.load(Ordering::SeqCst);
-            let status = if is_healthy { 200 } else { 503 };
-            self.write(format!("HTTP/1.1 {status} \r\nContent-Length: 0\r\n\r\n").as_bytes());
-            return Next::Close;
+        match head.start_line.split(' ').nth(1) {
+            Some(HEALTH_PATH) => self.serve_health_check(),
+            Some(LOOKUP_PATH) => self.serve_lookup(head),
+            _ => self.serve_operation(head),
         }
+    }
 
+    fn serve_health_check(&mut self) -> Next {
+        let is_healthy = self.shared.is_healthy.load(Ordering::SeqCst);
+        let status = if is_healthy { 200 } else { 503 };
+        self.write(format!("HTTP/1.1 {status} \r\nContent-Length: 0\r\n\r\n").as_bytes());
+        Next::Close
+    }
+
+    fn serve_lookup(&mut self, head: &Head) -> Next {
+        let Some(caller) = parse_caller(head) else {
+            return self
+                .shared
+                .report_unexpected(format!("lookup has no token: {head:?}"));
+        };
+
+        let body = format!(r#"{{"id":{caller}}}"#);
+        let length = body.len();
+        self.write(format!("HTTP/1.1 200 \r\nContent-Length: {length}\r\n\r\n{body}").as_bytes());
+        Next::KeepAlive(None)
+    }
+
+    fn serve_operation(&mut self, head: &Head) -> Next {
         let info = match parse_request_info(head) {
             Ok(info) if info.proxy < self.shared.in_flight.lock().len() => info,
             _ => {
@@ -508,14 +531,19 @@ pub(crate) fn request_body(operation: Operation, variant: u8) -> String {
 /// The header that carries the attempt ID, instance index and body variant to the upstream.
 pub(crate) const ATTEMPT_HEADER: &str = "X-Attempt";
 
+/// Reads the caller from a token of the form `caller-CALLER-RENEWALS`.
+fn parse_caller(head: &Head) -> Option<u32> {
+    let token = head.value("authorization")?;
+    let (caller, _renewals) = token.strip_prefix("Bearer caller-")?.split_once('-')?;
+    caller.parse().ok()
+}
+
+fn parse_key(head: &Head) -> Option<u64> {
+    let key = head.value("idempotency-key")?.trim_matches('"');
+    key.strip_prefix("soak-")?.parse().ok()
+}
+
 fn parse_request_info(head: &Head) -> Result<RequestInfo, &'static str> {
-    let number = |name: &str, prefix: &str| -> Result<u64, &'static str> {
-        let value = head.value(name).unwrap_or_default().trim_matches('"');
-        value
-            .strip_prefix(prefix)
-            .and_then(|number| number.parse().ok())
-            .ok_or("header has no valid number")
-    };
     let numbers: Vec<u64> = head
         .value(ATTEMPT_HEADER)
         .unwrap_or_default()
@@ -529,9 +557,8 @@ fn parse_request_info(head: &Head) -> Result<RequestInfo, &'static str> {
         attempt_id,
         proxy: usize::try_from(proxy).map_err(|_| "invalid instance index")?,
         operation: Operation {
-            caller: u32::try_from(number("authorization", "Bearer caller-")?)
-                .map_err(|_| "no caller")?,
-            key: number("idempotency-key", "soak-")?,
+            caller: parse_caller(head).ok_or("no caller")?,
+            key: parse_key(head).ok_or("no key")?,
         },
         variant: u8::try_from(variant).map_err(|_| "no variant")?,
     })

@@ -80,6 +80,11 @@ fn guarantee_holds_with_health_checks() {
 }
 
 #[test]
+fn guarantee_holds_with_changing_tokens() {
+    run_with_faults(Plan::forward_auth());
+}
+
+#[test]
 fn guarantee_holds_on_embedded_store() {
     run_with_faults(Plan {
         operations: 10_000,
