@@ -44,6 +44,8 @@ server.listen = "127.0.0.1:{port}"
 admin.listen = "127.0.0.1:{admin}"
 upstream.url = {urls}
 upstream.health_uri = "/health"
+defaults.scope = ["forward-auth"]
+defaults.forward_auth = {{ request = "GET /me", identity = "json:/id" }}
 """
 
 
@@ -194,7 +196,8 @@ def sleep_until(moment):
 
 
 def attempt(port, number):
-    headers = {"Authorization": "Bearer shop", "Idempotency-Key": f"payment-{number}"}
+    # Each payment has its own customer, so its first attempt needs a lookup.
+    headers = {"Authorization": f"Bearer customer-{number}", "Idempotency-Key": f"payment-{number}"}
     try:
         with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=CLIENT_TIMEOUT)) as connection:
             connection.request("POST", f"/payments/{number}", headers=headers)
