@@ -11,6 +11,10 @@ STORES = ("Redis", "PostgreSQL", "embedded")
 GROUPS = {
     "Proxy only": {"nginx": "nginx"},
     "First execution": {f"oncegate, {store}": f"oncegate, first execution, {store}" for store in STORES},
+    "With a lookup": {
+        "nginx, auth_request": "nginx, with a lookup",
+        "oncegate, Redis": "oncegate, first execution, Redis, with a lookup",
+    },
     "Replay": {f"oncegate, {store}": f"oncegate, replay, {store}" for store in STORES},
 }
 WIDTH, MARGIN, BAR_X, MAX_BAR_WIDTH, ROW_HEIGHT = 800, 24, 320, 395, 28

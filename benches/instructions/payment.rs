@@ -25,12 +25,15 @@ fn with_crlf(message: &str) -> String {
     message.trim_end().replace('\n', "\r\n")
 }
 
-/// Returns the tutorial's file with local addresses, and with timeouts that suit Valgrind. It has a
-/// namespace of its own, because the other workloads use the same Redis without a `hash_key`.
+/// Returns the tutorial's file without its lookup, with local addresses, and with timeouts that suit
+/// Valgrind. It has a namespace of its own, because the other workloads use the same Redis without
+/// a `hash_key`.
 pub(crate) fn configuration(upstream: SocketAddr, store_url: &str) -> String {
     let store =
         format!("[store]\nurl = \"{store_url}\"\nnamespace = \"payments\"\ntimeout = \"30s\"");
     CONFIGURATION
+        .replace("\nscope =", "\n# scope =")
+        .replace("\nforward_auth =", "\n# forward_auth =")
         .replace("0.0.0.0:8080", "127.0.0.1:0")
         .replace("10.0.8.0/24", "127.0.0.1/32")
         .replace("127.0.0.1:9000", &upstream.to_string())

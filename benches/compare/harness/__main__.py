@@ -11,6 +11,7 @@ from pathlib import Path
 from . import apps, payment, report
 from .idle import measure_idle_memory
 from .load import LoadRunner
+from .payment import Scope
 from .postgres import CONNECTIONS, Postgres, temporary_testbed
 from .processes import BenchmarkError
 from .sizes import measure_record_sizes
@@ -41,11 +42,11 @@ class Benchmark:
             others = self.start_payment_cases(self.options.against)
             others = [(server, workload, label + report.OTHER) for server, workload, label in others]
             cases = [case for pair in zip(cases, others) for case in pair]
-        return self.rounds([self.nginx(access_log=True), *cases], payment.PATH, rounds=7)
+        return self.rounds([*self.nginx_cases, *cases], payment.PATH, rounds=7)
 
     def latency(self):
         upstream = Server("upstream", self.testbed.upstream, self.testbed.upstream_port)
-        cases = [(upstream, "first", "no proxy"), self.nginx(access_log=True), *self.payment_cases]
+        cases = [(upstream, "first", "no proxy"), *self.nginx_cases, *self.payment_cases]
         return self.rounds(cases, payment.PATH, connections=1)
 
     def middleware(self):
@@ -81,8 +82,13 @@ class Benchmark:
                 results[label].append(self.runner.run(server, workload, path, connections, self.options.seconds))
         return results
 
-    def nginx(self, access_log=False):
-        return self.testbed.plain_nginx(access_log), "first", "nginx"
+    def nginx(self, access_log=False, has_lookup=False):
+        label = "nginx" + (report.LOOKUP if has_lookup else "")
+        return self.testbed.plain_nginx(access_log, has_lookup), "first", label
+
+    @functools.cached_property
+    def nginx_cases(self):
+        return [self.nginx(access_log=True), self.nginx(access_log=True, has_lookup=True)]
 
     @functools.cached_property
     def default_proxies(self):
@@ -105,10 +111,13 @@ class Benchmark:
         }
         start = functools.partial(self.testbed.tutorial, binary=binary)
         with concurrent.futures.ThreadPoolExecutor() as pool:
-            with_jwt = pool.submit(start, self.testbed.new_redis_url(), jwt=True)
+            with_lookup = pool.submit(start, self.testbed.new_redis_url(), Scope.LOOKUP)
+            with_jwt = pool.submit(start, self.testbed.new_redis_url(), Scope.JWT)
             proxies = dict(zip(urls, pool.map(start, urls.values())))
         proxies["PostgreSQL"].store = self.postgres
-        return cases_of({**proxies, "Redis, `jwt:sub`": with_jwt.result()}, "first") + cases_of(proxies, "replay")
+
+        other_scopes = {"Redis" + report.LOOKUP: with_lookup.result(), "Redis, `jwt:sub`": with_jwt.result()}
+        return cases_of({**proxies, **other_scopes}, "first") + cases_of(proxies, "replay")
 
 
 def main():

@@ -86,6 +86,8 @@ class LoadRunner:
         )
         if getattr(server, "uses_shared_upstream", True):
             expected = result["requests"] if workload in ("first", "unprotected") else 0
+            if server.has_lookup:
+                expected, uncounted = expected + result["requests"], 2 * uncounted
             invalid |= not expected <= executed <= expected + uncounted
         if invalid:
             raise BenchmarkError(f"{server.name}, {workload}: unexpected result {result}, {executed} upstream requests")

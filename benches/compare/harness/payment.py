@@ -1,5 +1,6 @@
 """The usual payment that benches/payment defines: its request, its response and the tutorial's file."""
 
+import enum
 import re
 from pathlib import Path
 
@@ -11,6 +12,19 @@ jwks = "file:{DIRECTORY / "jwks.json"}"
 issuer = "https://idp.example/"
 audience = ["payments"]
 """
+
+# The answer of `GET /me`.
+USER = '{"id":"user_0d4214d29a58103a65974cb3","name":"Aanzng Lrqroxzif","email":"zgeyqnflrhuz@example.com"}'
+
+
+class Scope(enum.Enum):
+    """How the callers are identified. Each value replaces the tutorial's `scope` and `forward_auth`."""
+
+    # Most customers pay once, but the workload has one token, so the cache is off.
+    LOOKUP = r'\1\2, cache_ttl = "0s" }\n'
+    # The tutorial deletes both lines for credentials that never change.
+    TOKEN = ""
+    JWT = 'scope = ["jwt:sub"]\n'
 
 
 def read_message(name):
@@ -24,19 +38,23 @@ PATH, HEADERS, BODY = read_message("request.http")
 STATUS, RESPONSE_HEADERS, RESPONSE_BODY = read_message("response.http")
 
 
-def nginx_location():
-    """Returns the `location` block with which nginx sends the response."""
+def nginx_locations():
+    """Returns the `location` blocks with which nginx answers the payment and the lookup."""
     set_by_nginx = ("Server", "Date", "Content-Type", "Content-Length")
     headers = [f"add_header {name} '{value}';" for name, value in RESPONSE_HEADERS.items() if name not in set_by_nginx]
-    return f"location = {PATH} {{ {' '.join(headers)} return {STATUS} '{RESPONSE_BODY.decode()}'; }}"
+    return f"""
+    location = {PATH} {{ {' '.join(headers)} return {STATUS} '{RESPONSE_BODY.decode()}'; }}
+    location = /me {{ return 200 '{USER}'; }}
+    """
 
 
-def configuration(admin_port, jwt, encryption):
+def configuration(admin_port, scope, encryption):
     """Returns the tutorial's file, with timeouts that a machine at full load can meet."""
     text = (DIRECTORY / "oncegate.toml").read_text()
     text = text.replace("[store]", '[store]\ntimeout = "10s"').replace("[defaults]", '[defaults]\nlease = "40s"')
-    if jwt:
-        text = re.sub(r"(?m)^scope = .*", 'scope = ["jwt:sub"]', text) + JWT_SECTION
+    text = re.sub(r"(?m)^(scope = .*\n)(forward_auth = .*) }\n", scope.value, text)
+    if scope is Scope.JWT:
+        text += JWT_SECTION
     if not encryption:
         text = re.sub(r"(?m)^encryption_key = .*", "", text)
     return f'admin.listen = "127.0.0.1:{admin_port}"\n{text}'

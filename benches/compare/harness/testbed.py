@@ -11,6 +11,7 @@ import time
 import urllib.request
 
 from . import payment
+from .payment import Scope
 from .processes import Process, returns_200, free_port
 
 SIZES = {"200": 200, "64k": 64 << 10, "1m": 1 << 20}
@@ -67,7 +68,14 @@ NGINX_PROXY = """
   server {{
     listen 127.0.0.1:{port} backlog=16384;
     access_log {access_log};
+    # nginx closes a connection whose response body it has not read, so it asks with HEAD.
+    location = /me {{
+      internal; proxy_method HEAD; proxy_pass_request_body off; proxy_set_header Content-Length "";
+      proxy_pass http://api; proxy_http_version 1.1; proxy_set_header Connection "";
+      proxy_set_header Host $host; proxy_set_header X-Forwarded-For $remote_addr;
+    }}
     location / {{
+      auth_request {auth_request};
       proxy_pass http://api; proxy_http_version 1.1; proxy_set_header Connection "";
       proxy_set_header Host $host; proxy_set_header X-Forwarded-For $remote_addr;
       proxy_buffer_size 16k; proxy_buffers 64 32k; proxy_max_temp_file_size 0;
@@ -148,8 +156,9 @@ def enable_connection_reuse(port):
 class Server:
     """A server that receives load."""
 
-    def __init__(self, name, process, port):
-        self.name, self.process, self.port = name, process, port
+    def __init__(self, name, process, port, has_lookup=False):
+        """`has_lookup` says that the server asks the upstream for the caller of each request."""
+        self.name, self.process, self.port, self.has_lookup = name, process, port, has_lookup
         # The store whose CPU is measured, if it is not the testbed's Redis.
         self.store = None
 
@@ -176,7 +185,7 @@ class Testbed:
             directory=directory,
             blocking_upstream=self.blocking_upstream.port,
             health_log=self.health_log,
-            payment=payment.nginx_location(),
+            payment=payment.nginx_locations(),
             body='{\\"id\\":\\"' + "x" * 191 + '\\"}',
         )
         self.upstream = self.nginx("upstream", http_config, self.upstream_port)
@@ -230,11 +239,13 @@ class Testbed:
             if health_checks == os.path.getsize(self.health_log):
                 return total - health_checks - self.status_queries
 
-    def plain_nginx(self, access_log=False):
+    def plain_nginx(self, access_log=False, has_lookup=False):
         port = free_port()
         log = f"{self.directory}/access-{port}.log json" if access_log else "off"
-        http_config = NGINX_LOG_FORMAT + NGINX_PROXY.format(port=port, upstream=self.upstream_port, access_log=log)
-        return Server("nginx", self.nginx(f"nginx-{port}", http_config, port), port)
+        http_config = NGINX_LOG_FORMAT + NGINX_PROXY.format(
+            port=port, upstream=self.upstream_port, access_log=log, auth_request="/me" if has_lookup else "off"
+        )
+        return Server("nginx", self.nginx(f"nginx-{port}", http_config, port), port, has_lookup)
 
     def haproxy(self):
         port = free_port()
@@ -249,7 +260,7 @@ class Testbed:
     def new_embedded_url(self):
         return f"file:{self.directory}/{os.urandom(4).hex()}.db"
 
-    def tutorial(self, store_url, upstream=None, binary=None, workers="1", jwt=False, encryption=True):
+    def tutorial(self, store_url, scope=Scope.TOKEN, upstream=None, binary=None, workers="1", encryption=True):
         """Starts oncegate with the tutorial's file. The load generator takes the place of the load balancer."""
         port, admin = free_port(), free_port()
         env = {
@@ -259,7 +270,10 @@ class Testbed:
             "ONCEGATE_UPSTREAM": f"http://127.0.0.1:{upstream or self.upstream_port}",
             "ONCEGATE_STORE": store_url,
         }
-        return self.start_oncegate(store_url, payment.configuration(admin, jwt, encryption), port, admin, binary, env)
+        configuration = payment.configuration(admin, scope, encryption)
+        server = self.start_oncegate(store_url, configuration, port, admin, binary, env)
+        server.has_lookup = scope is Scope.LOOKUP
+        return server
 
     def oncegate(self, store, timeout="1s", lease="5s", defaults=""):
         """Starts oncegate without keys or an access log. `store` is "memory", "redis", "embedded" or a URL."""

@@ -9,6 +9,7 @@ import uuid
 
 from . import payment
 from .load import LoadRunner
+from .payment import Scope
 from .postgres import Postgres, run, temporary_testbed
 from .processes import BenchmarkError
 
@@ -58,7 +59,8 @@ def train(testbed):
 
     for url in (testbed.new_redis_url(), testbed.new_embedded_url(), Postgres(testbed).new_url()):
         exercise(testbed.tutorial(url), PAYMENT_RUNS)
-    exercise(testbed.tutorial(testbed.new_redis_url(), workers="2", jwt=True), PAYMENT_RUNS)
+    exercise(testbed.tutorial(testbed.new_redis_url(), Scope.LOOKUP), PAYMENT_RUNS)
+    exercise(testbed.tutorial(testbed.new_redis_url(), Scope.JWT, workers="2"), PAYMENT_RUNS)
     for store in ("redis", "embedded"):
         # An instrumented binary is slow, and build machines are often busy.
         exercise(testbed.oncegate(store, timeout="10s", lease="40s"), OTHER_RUNS)
