@@ -16,6 +16,17 @@ groups:
           description: "Retries have been refused in every 5 minutes for 15 minutes. Run `oncegate keys list --state unknown` and follow docs/guides/unknown-outcomes.md."
           runbook: docs/troubleshooting.md#outcome-unknown
 
+      # The gauge covers five minutes, so one burst keeps it at 1 for that long. `for` must be longer.
+      - alert: OncegateRequestsFailing
+        expr: oncegate_requests_failing == 1
+        for: 6m
+        labels:
+          severity: page
+        annotations:
+          summary: "Requests on route {{ $labels.route }} get a 5xx from {{ $labels.instance }}"
+          description: "oncegate itself is failing requests that have a key. Run `oncegate report` on this instance, which starts with what they got, and why."
+          runbook: docs/troubleshooting.md#requests-are-failing
+
       # Instances that share a store count the same records, so use max.
       # A probe or a late response has 15 minutes to resolve an outcome.
       - alert: OncegateOutcomeUnknown

@@ -55,6 +55,36 @@ tests:
         alertname: OncegateOutcomeUnknown
         exp_alerts: []
 
+  # `pay` fails from minute 1 to 10. `refund` has two bursts, which each span the start of a minute.
+  - interval: 1m
+    input_series:
+      - series: 'oncegate_requests_failing{job="oncegate",instance="proxy-1",route="pay"}'
+        values: '0 1+0x13 0+0x5'
+      - series: 'oncegate_requests_failing{job="oncegate",instance="proxy-1",route="refund"}'
+        values: '0 1+0x5 0 1+0x5 0+0x6'
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: OncegateRequestsFailing
+        exp_alerts: []
+      - eval_time: 7m
+        alertname: OncegateRequestsFailing
+        exp_alerts: &requests_failing
+          - exp_labels:
+              job: oncegate
+              instance: proxy-1
+              route: pay
+              severity: page
+            exp_annotations:
+              summary: "Requests on route pay get a 5xx from proxy-1"
+              description: "oncegate itself is failing requests that have a key. Run `oncegate report` on this instance, which starts with what they got, and why."
+              runbook: docs/troubleshooting.md#requests-are-failing
+      - eval_time: 13m
+        alertname: OncegateRequestsFailing
+        exp_alerts: *requests_failing
+      - eval_time: 15m
+        alertname: OncegateRequestsFailing
+        exp_alerts: []
+
   # A record is a day old, and retries are refused only in minutes 3 to 5 and in minute 18.
   - interval: 1m
     input_series:

@@ -10,6 +10,7 @@ mod observe;
 mod passthrough;
 pub(crate) mod protect;
 mod random;
+mod recent;
 pub(crate) mod reply;
 mod report;
 pub(crate) mod request;
@@ -40,6 +41,7 @@ pub use self::reply::IdempotencyStatus;
 pub(crate) use self::reply::problem::rejection_status;
 use self::{
     random::{random_bytes, random_pseudonym},
+    recent::RecentAnswers,
     request::{InboundHead, request_head},
 };
 use crate::{
@@ -49,6 +51,7 @@ use crate::{
     telemetry::{
         metrics::{Metrics, RouteMetrics, Sample},
         otlp::Tracer,
+        timestamp,
     },
     tls,
     upstream::{self, Upstream, headers::Pseudonym},
@@ -117,6 +120,13 @@ pub struct Settings {
     pub store_timeout: Duration,
 }
 
+impl Settings {
+    /// Returns whether `headers` has one from which any route reads its key.
+    fn has_key_header(&self, headers: &http::HeaderMap) -> bool {
+        headers.keys().any(|name| self.key_headers.contains(name))
+    }
+}
+
 /// The reloadable configuration. A reload replaces it atomically, and each request keeps the
 /// snapshot it started with.
 #[derive(Debug)]
@@ -137,6 +147,8 @@ pub struct ConfigSnapshot {
     route_metrics: Vec<Arc<RouteMetrics>>,
     /// Indexed like `route_metrics`. [`Proxy`] replaces them with those that outlast reloads.
     observations: Vec<Arc<observe::RouteObservations>>,
+    /// Indexed like `route_metrics`. A reload keeps those of the routes that keep their name.
+    recent_answers: Vec<Arc<RecentAnswers>>,
     /// The callers that the upstream has identified for the scope `forward-auth`. A reload discards
     /// them, because the upstream may have changed.
     identities: protect::forward_auth::IdentityCache,
@@ -160,6 +172,7 @@ impl ConfigSnapshot {
             .map(|route| metrics.route(&route.name, route.policy.mode))
             .collect();
         let observations = routes.all().map(|_| Arc::default()).collect();
+        let recent_answers = routes.all().map(|_| Arc::default()).collect();
         let lookup_services = settings
             .lookup_services
             .iter()
@@ -177,6 +190,7 @@ impl ConfigSnapshot {
             untrusted_peer_warning: Once::new(),
             route_metrics,
             observations,
+            recent_answers,
         }
     }
 
@@ -205,6 +219,19 @@ impl ConfigSnapshot {
     /// Returns the observations for `route`, which must belong to this snapshot.
     fn observations(&self, route: &Route) -> &observe::RouteObservations {
         &self.observations[route.index]
+    }
+
+    /// Returns the recent answers of `route`, which must belong to this snapshot.
+    fn recent_answers(&self, route: &Route) -> &Arc<RecentAnswers> {
+        &self.recent_answers[route.index]
+    }
+
+    fn keep_recent_answers(&mut self, previous: &Self) {
+        for route in self.routes.all() {
+            if let Some(old) = previous.routes.all().find(|old| old.name == route.name) {
+                self.recent_answers[route.index] = Arc::clone(previous.recent_answers(old));
+            }
+        }
     }
 }
 
@@ -301,6 +328,7 @@ impl Proxy {
     /// Replaces the configuration for new requests. Running requests are unaffected.
     pub(crate) fn reload(&self, mut config: ConfigSnapshot) {
         config.observations = self.observations.of_routes(&config.routes);
+        config.keep_recent_answers(&self.config.load());
 
         let body_memory = config.settings.body_memory;
         self.memory.resize(body_memory);
@@ -376,6 +404,14 @@ impl Proxy {
                 f64::from(is_jwks_failing),
             ),
         ];
+
+        let now = timestamp::now();
+        for route in config.routes.all() {
+            let help = "1 if the route has the report's problem requests-failing, otherwise 0";
+            let is_failing = config.recent_answers(route).failing(now).is_some();
+            let gauge = Sample::gauge("oncegate_requests_failing", help, f64::from(is_failing));
+            samples.push(gauge.with_label("route", &route.name.0));
+        }
 
         samples.extend(config.tracer.samples());
         samples.extend(self.observations.shadow_samples());

@@ -16,12 +16,8 @@ pub(crate) const ALL_OFF: &str = "no route enforces or shadows, so nothing is pr
 pub(crate) const ALL_OFF_REMEDY: &str =
     "set `mode` to `enforce` or `shadow` in `[defaults]` or a `[[route]]`";
 
-/// The kind of the note about stored 5xx responses and their replays. It is no problem, because a
-/// stranger may be able to cause one, but the summary mentions it.
-pub(crate) const SERVER_ERRORS: &str = "server-errors";
-
-/// The kind of the note about an API that is down, which the summary mentions too.
-pub(crate) const UPSTREAM_UNREACHABLE: &str = "upstream-unreachable";
+/// The minutes that a route's recent answers cover, including the current one.
+pub(crate) const RECENT_MINUTES: usize = 15;
 
 /// The report on one instance. `docs/reference/report.md` describes each member.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
@@ -29,16 +25,18 @@ pub(crate) struct Report {
     /// When the instance started, in RFC 3339 format.
     #[schemars(extend("format" = "date-time"))]
     pub(crate) since: String,
+    /// When the report was made, in RFC 3339 format.
+    #[schemars(extend("format" = "date-time"))]
+    pub(crate) now: String,
     /// The store's random ID, once it has one.
     pub(crate) store_id: Option<String>,
     /// The number of unknown outcomes in the store, including those of other instances.
     pub(crate) unknown_records: u32,
-    /// The suspected duplicates of the last hour. The notes of the routes count since startup.
-    pub(crate) recent_suspected_duplicates: u64,
     pub(crate) problems: Vec<Finding>,
     pub(crate) notes: Vec<Finding>,
     pub(crate) routes: Vec<RouteReport>,
-    /// The busiest requests that matched no route, by method and path, if `log.path` is set.
+    /// The busiest requests that matched no route, or only an off `/{*rest}`, by method and path.
+    /// It is empty unless `log.path` is set.
     pub(crate) unmatched: BTreeMap<String, u64>,
 }
 
@@ -55,6 +53,8 @@ pub(crate) struct RouteReport {
     pub(crate) name: String,
     #[schemars(extend("enum" = ["enforce", "shadow", "off"]))]
     pub(crate) mode: String,
+    /// What requests with a key have got in the last 15 minutes, with the largest group first.
+    pub(crate) recent: Vec<AnswerGroup>,
     /// Set in enforce mode.
     pub(crate) requests: Option<Requests>,
     /// Set in shadow mode.
@@ -67,6 +67,22 @@ pub(crate) struct RouteReport {
     pub(crate) lost_response: Finding,
     pub(crate) problems: Vec<Finding>,
     pub(crate) notes: Vec<Finding>,
+}
+
+/// The recent requests whose access lines have the same `status`, `outcome`, `problem` and `cause`.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub(crate) struct AnswerGroup {
+    /// Null if the client left before the response.
+    pub(crate) status: Option<u16>,
+    pub(crate) outcome: Option<String>,
+    pub(crate) problem: Option<String>,
+    pub(crate) cause: Option<String>,
+    pub(crate) count: u64,
+    /// When the latest of them ended, in RFC 3339 format.
+    #[schemars(extend("format" = "date-time"))]
+    pub(crate) last_at: String,
+    /// The count of each minute. The last one is the current minute.
+    pub(crate) by_minute: [u64; RECENT_MINUTES],
 }
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]

@@ -1,4 +1,6 @@
-//! `oncegate report`: prints the problems and counts of a running instance.
+//! `oncegate report`: prints the recent answers, problems and counts of a running instance.
+
+mod recent;
 
 use std::{cmp::Reverse, collections::BTreeMap, slice};
 
@@ -11,15 +13,14 @@ use super::{
     error::CliError,
     output::{self, Format},
 };
-use crate::report::{
-    Finding, Report, Requests, RouteReport, SERVER_ERRORS, UPSTREAM_UNREACHABLE, requests,
-};
+use crate::report::{Finding, Report, Requests, RouteReport, requests};
 
-/// Show an instance's problems, and the counts of each route
+/// Show what clients are getting, an instance's problems, and the counts of each route
 ///
-/// Covers one instance since its startup. For each route, also shows what happens after no answer
-/// from the API, and in shadow mode what enforcing would have done. With `log.path = true`, lists
-/// the busiest paths that matched no route.
+/// Starts with what requests with a key got in the last 15 minutes. The rest covers one instance
+/// since its startup. For each route, also shows what happens if the API does not answer, or in
+/// shadow mode what enforcing would have done. With `log.path = true`, lists the busiest paths that
+/// matched no route.
 ///
 /// The kinds of problems and notes are experimental, and may change in a minor release.
 ///
@@ -53,13 +54,21 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
 }
 
 fn render(report: &Report) -> String {
-    let mut text = format!("This instance, since {}\n", report.since);
+    let mut text = recent::render(report);
+
+    if report.problem_count() > 0 {
+        text += &format!("\n{}\n", problems_text(report));
+        text += &findings_text("problem", &report.problems);
+    }
+    if report.unknown_records > 0 {
+        let unknown = output::pluralize(report.unknown_records, "unknown outcome");
+        text += &format!("\n{unknown} to resolve\n");
+    }
+
+    text += &format!("\nThis instance, since {}\n", report.since);
     if let Some(id) = &report.store_id {
         text += &format!("Store ID: {}\n", id.escape_debug());
     }
-
-    text += &format!("\n{}\n", summary(report));
-    text += &findings_text("problem", &report.problems);
     text += &findings_text("note", &report.notes);
 
     for route in &report.routes {
@@ -71,45 +80,9 @@ fn render(report: &Report) -> String {
     text
 }
 
-fn summary(report: &Report) -> String {
-    let has_note = |kind: &str| report.notes.iter().any(|note| note.kind == kind);
-
-    let mut parts = Vec::new();
-    if report.problem_count() > 0 {
-        parts.push(problems_text(report));
-    }
-    if report.unknown_records > 0 {
-        let unknown = output::pluralize(report.unknown_records as usize, "unknown outcome");
-        parts.push(format!("{unknown} to resolve"));
-    }
-    if report.recent_suspected_duplicates > 0 {
-        let count = output::pluralize(report.recent_suspected_duplicates, "suspected duplicate");
-        parts.push(format!("{count} in the last hour"));
-    }
-    if has_note(SERVER_ERRORS) {
-        parts.push("stored server errors to check".to_owned());
-    }
-    if has_note(UPSTREAM_UNREACHABLE) {
-        parts.push("the API is unreachable".to_owned());
-    }
-
-    if parts.is_empty() {
-        return problems_text(report);
-    }
-
-    let mut summary = parts.join(", and ");
-    if let Some(first_letter) = summary.get_mut(..1) {
-        first_letter.make_ascii_uppercase();
-    }
-    summary
-}
-
 fn problems_text(report: &Report) -> String {
-    match report.problem_count() {
-        0 => "No problems found".to_owned(),
-        1 => "1 problem found".to_owned(),
-        count => format!("{count} problems found"),
-    }
+    let problems = output::pluralize(report.problem_count(), "problem");
+    format!("{problems} found")
 }
 
 fn unmatched_text(counts: &BTreeMap<String, u64>) -> String {
@@ -139,10 +112,10 @@ fn route_text(route: &RouteReport) -> String {
         text += &format!("  requests without a key had the header `{header}`\n");
     }
 
-    text += &findings_text(
-        "after no answer from the API",
-        slice::from_ref(&route.lost_response),
-    );
+    if route.lost_response.kind != "unprotected" {
+        let setting = slice::from_ref(&route.lost_response);
+        text += &findings_text("if the API does not answer", setting);
+    }
     text += &findings_text("problem", &route.problems);
     text += &findings_text("note", &route.notes);
     text

@@ -1,4 +1,4 @@
-//! Collects the access log line, request metrics and server span for one request.
+//! Collects the access log line, request metrics, recent answer and server span for one request.
 //!
 //! Idempotency keys, credentials, queries and bodies are never logged. A path can contain secrets
 //! too, so unless `log.path` is set, the line has the route's template instead, such as
@@ -20,6 +20,7 @@ use tokio::time::Instant;
 pub(super) use self::call_log::CallLog;
 use super::{
     ConfigSnapshot, Proxy,
+    recent::{self, Answer, RecentAnswers},
     reply::{IdempotencyStatus, problem::Problem},
     request::{InboundHead, RequestContext, client, is_trusted, is_unread_key_header},
 };
@@ -27,6 +28,7 @@ use crate::{
     telemetry::{
         metrics::{AnswerKind, RequestOutcome, RouteMetrics},
         otlp::{RequestInfo, RequestSpan, ResponseInfo},
+        timestamp,
         trace_context::{TraceContext, TraceId},
     },
     upstream::LastAddress,
@@ -85,6 +87,8 @@ pub(crate) struct AccessLog {
     pub(super) span: RequestSpan,
     route: Option<Arc<Route>>,
     route_metrics: Arc<RouteMetrics>,
+    /// Where the answer is counted, or `None` if the request has no key.
+    recent_answers: Option<Arc<RecentAnswers>>,
     pub(super) record_id: Option<RecordId>,
     pub(super) upstream: Option<LastAddress>,
     pub(super) is_cancellation: bool,
@@ -128,6 +132,7 @@ impl AccessLog {
             span: RequestSpan::default(),
             route: None,
             route_metrics: Arc::clone(&proxy.unrouted_metrics),
+            recent_answers: None,
             record_id: None,
             upstream: None,
             is_cancellation: false,
@@ -163,6 +168,25 @@ impl AccessLog {
         if has_client_ids(&inbound.parts.headers) {
             self.client_ids = ClientIds::loggable(&route.policy.key, &inbound.parts, admission);
         }
+    }
+
+    /// Decides whether the request counts as a recent answer of `route` when it ends. This replaces
+    /// an earlier decision.
+    pub(super) fn set_admission(
+        &mut self,
+        route: &Route,
+        config: &ConfigSnapshot,
+        headers: &HeaderMap,
+        admission: &Admission,
+    ) {
+        let is_counted = recent::is_counted(admission, &config.settings, headers);
+        self.recent_answers = is_counted.then(|| Arc::clone(config.recent_answers(route)));
+    }
+
+    /// Returns whether the request counts as a recent answer. One that is passed through does so
+    /// exactly if it has a header from which any route reads its key.
+    pub(super) fn has_key(&self) -> bool {
+        self.recent_answers.is_some()
     }
 
     /// Starts the server span for a protected request, if tracing is enabled.
@@ -361,9 +385,19 @@ impl Drop for AccessLog {
             self.problem = None;
             self.cause = None;
         }
-        self.write(total);
 
         let outcome = self.logged_outcome();
+        if let Some(recent_answers) = &self.recent_answers {
+            let answer = Answer {
+                status: self.status,
+                outcome,
+                problem: self.problem,
+                cause: self.cause,
+            };
+            recent_answers.add(answer, self.outcome, timestamp::now());
+        }
+
+        self.write(total);
         self.span.end(|| ResponseInfo {
             status: self.status,
             outcome,

@@ -24,7 +24,7 @@ use self::duplicates::{RecentExecutions, Started};
 pub(super) use self::route::RouteObservations;
 use super::{ConfigSnapshot, request::RequestContext};
 use crate::{
-    report::{Finding, INCIDENT_PERIOD, Report, SERVER_ERRORS, requests},
+    report::{Finding, INCIDENT_PERIOD, Report, requests},
     telemetry::{
         metrics::{RouteEvent, Sample},
         timestamp,
@@ -39,7 +39,6 @@ pub(super) struct Observations {
     executions: RecentExecutions,
     unmatched: Mutex<UnmatchedPaths>,
     bypassed: Mutex<RecentCount<{ INCIDENT_PERIOD.as_secs() / 60 }>>,
-    suspected_duplicates: Mutex<RecentCount<60>>,
     stored_server_errors: Mutex<RecentCount<60>>,
     replayed_server_errors: Mutex<RecentCount<60>>,
 }
@@ -63,23 +62,24 @@ impl Observations {
             .collect()
     }
 
-    /// Counts a request that has been routed.
+    /// Counts a request that has been routed. `has_key` matters only if it is passed through.
     pub(super) fn record_request(
         &self,
         context: &RequestContext,
         route: &Route,
         admission: &Admission,
+        has_key: bool,
     ) {
         let request = &context.inbound.parts;
 
         // Paths may contain secrets, so listing them requires `log.path`.
-        if context.config.settings.log_path && route.template().is_none() {
+        if context.config.settings.log_path && is_unmatched(route) {
             let mut unmatched = self.unmatched.lock();
             unmatched.add(request.method.as_str(), request.uri.path());
         }
 
         match admission {
-            Admission::Passthrough(reason) => record_passthrough(context, route, *reason),
+            Admission::Passthrough(reason) => record_passthrough(context, route, *reason, has_key),
             Admission::Reject(Rejection::KeyMissing) => {
                 let observations = context.config.observations(route);
                 observations.record_without_key(&request.headers);
@@ -130,7 +130,6 @@ impl Observations {
         if let Some(started) = &request.started {
             let is_suspected = self.executions.insert(started, timestamp::now(), effect);
             if is_suspected {
-                self.suspected_duplicates.lock().add(timestamp::now());
                 config
                     .route_metrics(route)
                     .record(RouteEvent::SuspectedDuplicate);
@@ -157,7 +156,6 @@ impl Observations {
     /// Adds what is not about one route to `report`.
     pub(super) fn add_to(&self, report: &mut Report) {
         let now = timestamp::now();
-        report.recent_suspected_duplicates = self.suspected_duplicates.lock().total(now);
         report.unmatched = self.unmatched.lock().busiest();
 
         let bypassed = self.bypassed.lock().total(now);
@@ -185,7 +183,7 @@ impl Observations {
                  5xx`, and clear them (docs/guides/server-errors.md)";
             report
                 .notes
-                .push(Finding::new(SERVER_ERRORS, message).remedy(remedy));
+                .push(Finding::new("server-errors", message).remedy(remedy));
         }
     }
 
@@ -200,16 +198,21 @@ impl Observations {
     }
 }
 
-fn record_passthrough(context: &RequestContext, route: &Route, reason: PassthroughReason) {
+/// Returns whether `route` gets the requests that have no route of their own.
+fn is_unmatched(route: &Route) -> bool {
+    let is_off_catch_all = route.policy.mode == Mode::Off && route.matcher.path.is_any();
+    is_off_catch_all || route.template().is_none()
+}
+
+fn record_passthrough(
+    context: &RequestContext,
+    route: &Route,
+    reason: PassthroughReason,
+    has_key: bool,
+) {
     let config = &context.config;
     let request = &context.inbound.parts;
     let observations = config.observations(route);
-
-    let key_headers = &config.settings.key_headers;
-    let has_key = request
-        .headers
-        .keys()
-        .any(|name| key_headers.contains(name));
 
     if reason == PassthroughReason::Undecided {
         config.route_metrics(route).record(RouteEvent::Undecided);

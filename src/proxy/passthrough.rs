@@ -215,7 +215,7 @@ impl NoResponse {
             Self::TimedOut => {
                 proxy.metrics.upstream_failures.inc(UpstreamPhase::Headers);
                 let cause = if progress.awaits_client() {
-                    "the client's upload stalled"
+                    cause::UPLOAD_STALLED
                 } else {
                     log.warn(MESSAGE, cause::RESPONSE_TIMEOUT);
                     cause::RESPONSE_TIMEOUT

@@ -5,15 +5,16 @@ mod probe;
 use std::sync::Arc;
 
 use oncegate_core::{
-    idempotency::policy::{OnUnknown, risk::Risk},
+    idempotency::{
+        WallMillis,
+        policy::{OnUnknown, risk::Risk},
+    },
     routes::Route,
 };
 
 use super::{ConfigSnapshot, Proxy};
 use crate::{
-    report::{
-        ALL_OFF, ALL_OFF_REMEDY, Finding, Report, RouteReport, UPSTREAM_UNREACHABLE, requests,
-    },
+    report::{ALL_OFF, ALL_OFF_REMEDY, Finding, Report, RouteReport, requests},
     runtime::boot_time::BootTime,
     telemetry::timestamp,
     upstream::Upstream,
@@ -24,13 +25,15 @@ impl Proxy {
     pub(crate) fn report(&self) -> Report {
         let config = self.config.load();
         let routes = config.routes.routes.iter().chain([&config.routes.defaults]);
+        let now = timestamp::now();
 
         let mut report = Report {
             since: timestamp::rfc3339(self.metrics.started_at),
+            now: timestamp::rfc3339(now),
             store_id: self.store.id(),
             notes: self.general_notes(&config),
             routes: routes
-                .map(|route| self.route_report(&config, route))
+                .map(|route| self.route_report(&config, route, now))
                 .collect(),
             ..Report::default()
         };
@@ -59,12 +62,20 @@ impl Proxy {
         notes
     }
 
-    fn route_report(&self, config: &ConfigSnapshot, route: &Arc<Route>) -> RouteReport {
+    fn route_report(
+        &self,
+        config: &ConfigSnapshot,
+        route: &Arc<Route>,
+        now: WallMillis,
+    ) -> RouteReport {
         let policy = &route.policy;
+        let answers = config.recent_answers(route);
 
         let mut report = RouteReport {
             name: route.name.to_string(),
             mode: policy.mode.as_str().to_owned(),
+            recent: answers.groups(now),
+            problems: Vec::from_iter(answers.failing(now)),
             ..RouteReport::default()
         };
 
@@ -111,7 +122,7 @@ impl Proxy {
 
 fn upstream_notes(upstream: &Upstream) -> Vec<Finding> {
     let unreachable = |message| {
-        Finding::new(UPSTREAM_UNREACHABLE, message)
+        Finding::new("upstream-unreachable", message)
             .remedy("check the API and `upstream.url`, or run `oncegate doctor`")
     };
     let mut notes = Vec::new();

@@ -9,9 +9,12 @@ use bytes::Bytes;
 use http::{Request, Response, StatusCode, header, request::Parts};
 use http_body_util::BodyExt as _;
 use hyper::upgrade::OnUpgrade;
-use oncegate_core::idempotency::{
-    Admission, Rejection, RequestHead,
-    identity::caller::{PeerTrust, strip_untrusted_headers},
+use oncegate_core::{
+    idempotency::{
+        Admission, Rejection, RequestHead,
+        identity::caller::{PeerTrust, strip_untrusted_headers},
+    },
+    routes::Routed,
 };
 
 use self::admit::{Admitted, admit, is_enforced};
@@ -147,7 +150,7 @@ pub(crate) async fn respond(
     context
         .proxy
         .observations
-        .record_request(&context, &route, &admission);
+        .record_request(&context, &route, &admission, access.has_key());
 
     // A rejected request gets an `Idempotency-Status` in every mode. Even a route that is off
     // rejects some requests, such as a cancellation.
@@ -186,8 +189,9 @@ pub(crate) async fn respond(
             return Box::pin(forwarding).await;
         }
         Admission::Passthrough(reason) => {
-            if AccessLog::is_enabled() {
-                access.cause = Some(cause::unprotected(reason, &route, &context));
+            let has_key = access.has_key();
+            if has_key || AccessLog::is_enabled() {
+                access.cause = Some(cause::unprotected(reason, &route, &context, has_key));
             }
 
             let upload = Resumed::new(buffered, upload).boxed_unsync();
@@ -246,15 +250,20 @@ fn finish_unrouted(
     access: &mut AccessLog,
 ) -> Response<Body> {
     access.outcome = reply.outcome;
-    if seems_enforced(config, request) {
+
+    let Routed {
+        route, admission, ..
+    } = estimate_route(config, request);
+    access.set_admission(route, config, &request.headers, &admission);
+    if is_enforced(route, &admission) {
         add_idempotency_status(&mut reply, request, access);
     }
     reply.response
 }
 
-/// Returns whether a request that was never routed would have been enforced. This is only an
-/// estimate, because the head may be malformed and the body is not read.
-fn seems_enforced(config: &ConfigSnapshot, request: &Parts) -> bool {
+/// Returns how a request that was never routed would have been admitted. This is only an estimate,
+/// because the head may be malformed and the body is not read.
+fn estimate_route<'c>(config: &'c ConfigSnapshot, request: &Parts) -> Routed<'c> {
     let authority = if let Some(authority) = request.uri.authority() {
         authority.as_str()
     } else if let Some(host) = request.headers.get(header::HOST) {
@@ -270,8 +279,7 @@ fn seems_enforced(config: &ConfigSnapshot, request: &Parts) -> bool {
     };
 
     let no_body = None;
-    let routed = config.routes.admit(&head, no_body);
-    is_enforced(routed.route, &routed.admission)
+    config.routes.admit(&head, no_body)
 }
 
 fn add_idempotency_status(reply: &mut Reply, request: &Parts, access: &mut AccessLog) {

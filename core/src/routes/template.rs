@@ -256,6 +256,11 @@ impl PathTemplate {
         }
     }
 
+    /// Returns whether the template matches every path, as `/{*rest}` does.
+    pub fn is_any(&self) -> bool {
+        self.segments.is_empty() && self.has_rest
+    }
+
     /// Returns the template as configured.
     pub fn as_str(&self) -> &str {
         &self.source

@@ -92,6 +92,10 @@ pub(super) async fn admit(
     // The futures are boxed, so that other requests do not reserve memory for them.
     let is_enforced_by_head = is_enforced(&admitted.route, &admitted.admission);
     let is_key_in_body = matches!(admitted.admission, Admission::NeedsBody);
+    if routed.body_limit.is_some() || is_key_in_body {
+        // The client may leave while its body is read.
+        access.set_admission(&admitted.route, config, head.headers, &admitted.admission);
+    }
     if let Some(limit) = routed.body_limit {
         // Several routes are possible. Choosing one needs the body, of at most `limit` bytes.
         admitted = if is_enforced_by_head {
@@ -119,6 +123,8 @@ pub(super) async fn admit(
     admitted.admission = context
         .cancel
         .admit(&admitted.route.policy, admitted.admission);
+
+    access.set_admission(&admitted.route, config, head.headers, &admitted.admission);
     admitted
 }
 

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::proxy::Proxy;
+use crate::{proxy::Proxy, shadow::admin_json};
 
 const NOT_DURABLE: &str = "store-not-durable";
 
@@ -41,6 +41,26 @@ pub fn route(proxy: &Proxy, name: &str) -> Value {
     let report = fetch(proxy);
     let mut routes = report["routes"].as_array().unwrap().iter();
     routes.find(|route| route["name"] == name).unwrap().clone()
+}
+
+/// Waits until the route `name` has exactly the `expected` recent answers, in this order. Each is
+/// written as `COUNT STATUS OUTCOME PROBLEM`, without the members that are null.
+pub fn wait_for_recent(proxy: &Proxy, name: &str, expected: &[&str]) {
+    let describe = |group: &Value| {
+        let members = ["count", "status", "outcome", "problem"].map(|member| &group[member]);
+        let present = members.iter().filter(|value| !value.is_null());
+        let words: Vec<_> = present.map(ToString::to_string).collect();
+        words.join(" ").replace('"', "")
+    };
+
+    proxy.wait_until(&format!("{name} has the answers {expected:?}"), || {
+        let report = admin_json(proxy, "/report");
+        let mut routes = report["routes"].as_array().unwrap().iter();
+        let route = routes.find(|route| route["name"] == name).unwrap();
+
+        let groups = route["recent"].as_array().unwrap().iter();
+        groups.map(describe).eq(expected.iter().copied())
+    });
 }
 
 /// Returns the `kind` of each problem or note in an array.

@@ -33,6 +33,7 @@ mod openapi_validation;
 mod postgres;
 mod progress;
 mod races;
+mod recent_answers;
 mod redis;
 mod security;
 mod soap_guide;

@@ -16,6 +16,8 @@ use super::detail;
 use crate::proxy::request::{RequestContext, is_unread_key_header};
 
 pub(crate) const RESPONSE_TIMEOUT: &str = "no response within `response_timeout`";
+pub(crate) const UPLOAD_STALLED: &str = "the client's upload stalled";
+const UNREAD_KEY: &str = "the key is in a header that `key.sources` does not list";
 
 /// Returns `None` if `rejection` says no more than its problem type.
 pub(super) fn rejection(
@@ -55,10 +57,12 @@ pub(super) fn rejection(
     })
 }
 
+/// `has_key` is whether the request has a header from which any route reads its key.
 pub(crate) fn unprotected(
     reason: PassthroughReason,
     route: &Route,
     context: &RequestContext,
+    has_key: bool,
 ) -> &'static str {
     let request = &context.inbound.parts;
     let lists_method = |route: &Route| {
@@ -74,6 +78,7 @@ pub(crate) fn unprotected(
         PassthroughReason::Method => "the method is not protected",
         PassthroughReason::Preflight => "a CORS preflight is never protected",
         PassthroughReason::Grpc => "gRPC is not supported",
+        PassthroughReason::NoKey if has_key => UNREAD_KEY,
         PassthroughReason::NoKey
             if route.template().is_none() && !has_unread_key(&route.policy, &request.headers) =>
         {
@@ -94,7 +99,7 @@ pub(crate) fn shadowed(route: &Route) -> &'static str {
 
 fn key_missing(policy: &Policy, headers: &HeaderMap) -> &'static str {
     if has_unread_key(policy, headers) {
-        "the key is in a header that `key.sources` does not list"
+        UNREAD_KEY
     } else {
         "the request has no key"
     }
@@ -121,7 +126,7 @@ fn key_invalid(error: KeyError) -> &'static str {
     }
 }
 
-fn overloaded(limit: Overload) -> &'static str {
+pub(crate) fn overloaded(limit: Overload) -> &'static str {
     match limit {
         Overload::BodyMemory => "`limits.body_memory` is reached",
         Overload::UpstreamConnections => "`upstream.max_connections` is reached",

@@ -61,7 +61,6 @@ fn refreshed_tokens_are_reported_in_both_modes() {
         let output = proxy.report(&["--check"]);
         assert_eq!(output.code, 0, "{output:?}");
         for text in [
-            "\n5 suspected duplicates in the last hour\n",
             "note: 5 requests may have executed again",
             "forward-auth",
             "key.uniqueness",

@@ -61,7 +61,7 @@ fn every_route_is_listed_with_its_requests_and_guarantee() {
 
     proxy.reload(&proxy.config).unwrap();
     let text = proxy.report(&[]).stdout;
-    let expected = "No problems found
+    let expected = "
   note: the `memory:` store loses all records when oncegate exits
     correct this before you go live
 
@@ -69,8 +69,9 @@ pay (enforce)
   executed: 1, replayed: 1, released: 0, unknown: 0, without a key: 1
   rejected with key-invalid: 1
   rejected with key-missing: 1
-  after no answer from the API: an operator";
+  if the API does not answer: an operator";
     assert!(text.contains(expected), "{text}");
+    assert_eq!(text.matches("does not answer").count(), 3, "{text}");
 }
 
 #[test]
@@ -97,7 +98,7 @@ fn outage_counts_as_neither_executed_nor_replayed() {
 }
 
 #[test]
-fn unknown_outcomes_replace_the_line_that_finds_no_problem() {
+fn unknown_outcomes_are_counted_and_pass_the_check() {
     let upstream = Upstream::start(Script::on_request(|exchange| exchange.close()));
     let proxy = Proxy::builder(&upstream).start();
     for key in ["k1", "k2"] {
@@ -108,7 +109,6 @@ fn unknown_outcomes_replace_the_line_that_finds_no_problem() {
 
     let text = report::report(&proxy, &["--check"]);
     assert!(text.contains("\n2 unknown outcomes to resolve\n"), "{text}");
-    assert!(!text.contains("No problems"), "{text}");
 }
 
 #[test]
@@ -138,7 +138,7 @@ fn server_errors_and_their_replays_are_a_note_that_passes_the_check() {
     );
 
     let text = report::report(&proxy, &["--check"]);
-    let expected = "\nStored server errors to check\n  note: in the last hour, 1 request got a \
+    let expected = "\n  note: in the last hour, 1 request got a \
         server error that was stored, and 2 requests got a replay";
     assert!(text.contains(expected), "{text}");
 
@@ -299,7 +299,7 @@ fn unreachable_api_is_a_note_until_it_is_reached() {
         ["upstream-unreachable"]
     );
     let text = report::report(&proxy, &["--check"]);
-    assert!(text.contains("\nThe API is unreachable\n"), "{text}");
+    assert!(text.contains("note: the API was unreachable"), "{text}");
 
     upstream.restart();
     proxy.send(&Req::pay("k")).expect(201, "", "executed");

@@ -1,10 +1,12 @@
 //! An operator can find out which requests the configuration does not protect.
 
+use serde_json::json;
+
 use crate::support::{
     client::Req,
     metrics::Scrape,
     proxy::{Proxy, log_field},
-    report::report,
+    report::{fetch, report},
     shadow::PAY,
     upstream::Upstream,
 };
@@ -47,6 +49,25 @@ fn log_path_logs_paths_and_reports_the_busiest_unmatched_ones() {
     let text = report(&proxy, &[]);
     let expected = "matched no route\n           2  POST /v1/pay\n           1  POST /a\n";
     assert!(text.ends_with(expected), "{text}");
+}
+
+#[test]
+fn paths_of_a_catch_all_are_unmatched_only_if_it_is_off() {
+    let upstream = Upstream::payments();
+    for (mode, expected) in [("off", json!({ "POST /v1/pay": 2 })), ("shadow", json!({}))] {
+        let proxy = Proxy::builder(&upstream)
+            .route(PAY)
+            .route("name = 'a'\npath = '/a/{*rest}'\nmode = 'off'")
+            .route(&format!(
+                "name = 'rest'\npath = '/{{*rest}}'\nmode = '{mode}'"
+            ))
+            .set("log", "path = true")
+            .start();
+
+        send_traffic(&proxy);
+
+        assert_eq!(fetch(&proxy)["unmatched"], expected);
+    }
 }
 
 #[test]

@@ -1,0 +1,272 @@
+//! The report starts with what requests with a key have got, whatever the cause.
+
+use std::ops::Range;
+
+use serde_json::json;
+
+use crate::support::{
+    client::{Req, parallel},
+    h2_client::H2Client,
+    metrics::Scrape,
+    proxy::{Proxy, ProxyBuilder},
+    report::{kinds, route, wait_for_recent},
+    shadow::send_and_count,
+    upstream::{Script, Upstream},
+};
+
+const PAY: &str = "name = 'pay'\npath = '/pay'";
+const FORWARD_AUTH: &str =
+    "scope = ['forward-auth']\nforward_auth = { request = 'GET /me', identity = 'json:/id' }";
+
+fn builder(upstream: &Upstream, settings: &str) -> ProxyBuilder {
+    Proxy::builder(upstream).route(&format!("{PAY}\n{settings}"))
+}
+
+fn payment(number: usize) -> Req {
+    Req::pay(&format!("k{number}"))
+}
+
+fn pay(proxy: &Proxy, numbers: Range<usize>, status: u16) {
+    for number in numbers {
+        assert_eq!(proxy.send(&payment(number)).status, status);
+    }
+}
+
+/// A payments API that answers the lookup of the caller with `status`.
+fn with_lookup(status: u16) -> Upstream {
+    Upstream::start(Script::on_request(move |exchange| {
+        if exchange.request.target == "/me" {
+            exchange.respond(status, &[], b"");
+        } else {
+            exchange.pay();
+        }
+    }))
+}
+
+#[track_caller]
+fn assert_starts_with(proxy: &Proxy, expected: &str) {
+    let text = proxy.report(&[]).stdout;
+    assert!(text.starts_with(expected), "{text}");
+}
+
+/// Asserts that the report, `--check` and the gauge agree on whether `pay` is failing.
+#[track_caller]
+fn assert_failing(proxy: &Proxy, expected: bool) {
+    let route = route(proxy, "pay");
+    let has_problem = kinds(&route["problems"]).contains(&"requests-failing");
+    assert_eq!(has_problem, expected, "{route}");
+
+    let gauge = Scrape::fetch(proxy).get("oncegate_requests_failing{route=\"pay\"}");
+    assert_eq!(gauge, f64::from(expected));
+}
+
+#[test]
+fn payments_that_hang_are_a_problem() {
+    let (upstream, latch) = Upstream::with_latch();
+    let proxy = builder(&upstream, "response_timeout = '1s'").start();
+
+    parallel(5, |number| proxy.send(&payment(number)));
+
+    wait_for_recent(&proxy, "pay", &["5 504 in-progress outcome-unknown"]);
+    assert_starts_with(
+        &proxy,
+        "In the last 15 minutes, 0 of 5 protected requests got a 2xx. The others:\n     \
+         5  pay  504 outcome-unknown: no response within `response_timeout`  last ",
+    );
+    assert_failing(&proxy, true);
+
+    latch.open();
+    upstream.wait_executions(5);
+}
+
+#[test]
+fn stored_redirects_are_shown() {
+    let upstream = Upstream::payments();
+    let proxy = builder(&upstream, "").start();
+    pay(&proxy, 0..6, 201);
+
+    upstream.set_script(Script::on_request(|exchange| {
+        exchange.respond(301, &[("Location", "https://api.test/pay")], b"");
+    }));
+    pay(&proxy, 6..8, 301);
+
+    wait_for_recent(&proxy, "pay", &["6 201 executed", "2 301 executed"]);
+    assert_starts_with(
+        &proxy,
+        "In the last 15 minutes, 6 of 8 protected requests got a 2xx. The others:\n     \
+         2  pay  301 executed  last ",
+    );
+    assert_failing(&proxy, false);
+    assert_eq!(upstream.executions_total(), 6);
+}
+
+#[test]
+fn refused_lookups_are_shown() {
+    let upstream = with_lookup(401);
+    let proxy = builder(&upstream, FORWARD_AUTH).start();
+
+    pay(&proxy, 0..6, 401);
+
+    wait_for_recent(&proxy, "pay", &["6 401 not-executed"]);
+    assert_starts_with(
+        &proxy,
+        "In the last 15 minutes, 0 of 6 protected requests got a 2xx. The others:\n     \
+         6  pay  401 not-executed",
+    );
+    assert_failing(&proxy, false);
+    assert_eq!(upstream.executions_total(), 0);
+}
+
+#[test]
+fn shadow_line_has_the_refusals_and_what_could_not_be_evaluated() {
+    let wrong_scope = "scope = ['cookie:session']";
+    for (settings, line) in [
+        (wrong_scope, "3 of 3 since the start: caller-unknown"),
+        (
+            FORWARD_AUTH,
+            "0 of 0 since the start (3 more could not be evaluated)",
+        ),
+    ] {
+        let upstream = with_lookup(404);
+        let proxy = builder(&upstream, &format!("mode = 'shadow'\n{settings}")).start();
+
+        for number in 0..3 {
+            send_and_count(&proxy, &payment(number));
+        }
+
+        wait_for_recent(&proxy, "pay", &["3 201 unprotected"]);
+        assert_starts_with(
+            &proxy,
+            "In the last 15 minutes, no request was protected.\n\
+             Not protected, although they had a key:\n     3  pay  the route is in shadow mode",
+        );
+        let text = proxy.report(&[]).stdout;
+        let expected = format!(" ago\nEnforcing pay would have refused {line}\n");
+        assert!(text.contains(&expected), "{text}");
+        assert_eq!(upstream.executions_total(), 3);
+    }
+}
+
+#[test]
+fn flood_of_401s_neither_raises_nor_hides_the_problem() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        exchange.respond(401, &[], b"");
+    }));
+    let proxy = builder(&upstream, "").start();
+
+    pay(&proxy, 0..200, 401);
+    wait_for_recent(&proxy, "pay", &["200 401 released"]);
+    assert_failing(&proxy, false);
+
+    upstream.stop();
+    pay(&proxy, 200..205, 502);
+    upstream.restart();
+    pay(&proxy, 205..305, 401);
+
+    proxy.wait_until("the failures are counted", || {
+        !kinds(&route(&proxy, "pay")["problems"]).is_empty()
+    });
+    assert_failing(&proxy, true);
+}
+
+#[test]
+fn errors_of_the_api_and_conflicts_are_no_problem() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        exchange.execute();
+        exchange.respond(503, &[], b"");
+    }));
+    let proxy = builder(&upstream, "conflict_status = 504").start();
+
+    pay(&proxy, 0..6, 503);
+    pay(&proxy, 0..5, 504);
+
+    let expected = ["6 503 unknown", "5 504 unknown outcome-unknown"];
+    wait_for_recent(&proxy, "pay", &expected);
+    assert_failing(&proxy, false);
+    assert_eq!(upstream.executions_total(), 6);
+}
+
+#[test]
+fn only_requests_with_a_key_or_refused_for_none_count_at_any_log_level() {
+    let upstream = Upstream::payments();
+    let proxy = builder(&upstream, "key.required = true")
+        .route("name = 'hook'\npath = '/hook'\nkey.sources = ['header:Webhook-Id']")
+        .route("name = 'off'\npath = '/off'\nmode = 'off'")
+        .start();
+    let quiet = proxy.config.clone().set("log", "level = 'error'");
+    assert_eq!(proxy.reload_command(&quiet.toml(), &[]).code, 0);
+
+    for path in ["/hook", "/off", "/other"] {
+        proxy.send(&Req::post(path).auth("a")).expect(201, "", "");
+    }
+    assert_eq!(proxy.send(&Req::new("TRACE", "/pay")).status, 405);
+    assert_starts_with(&proxy, "In the last 15 minutes, no request had a key.\n\n");
+
+    proxy.send(&Req::post("/pay").auth("a"));
+    proxy.send(&Req::post("/off").key("k"));
+    proxy.send(&Req::post("/off").header("Webhook-Id", "k"));
+    proxy.send(&Req::post("/other").header("Webhook-Id", "k"));
+
+    wait_for_recent(&proxy, "pay", &["1 400 not-executed key-missing"]);
+    wait_for_recent(&proxy, "off", &["2 201 unprotected"]);
+    wait_for_recent(&proxy, "_defaults", &["1 201 unprotected"]);
+    wait_for_recent(&proxy, "hook", &[]);
+    for (name, cause) in [
+        ("off", "the route is off"),
+        (
+            "_defaults",
+            "the key is in a header that `key.sources` does not list",
+        ),
+    ] {
+        assert_eq!(route(&proxy, name)["recent"][0]["cause"], cause);
+    }
+    assert_eq!(proxy.log_count("oncegate::access"), 0);
+}
+
+#[test]
+fn request_whose_client_has_left_is_counted() {
+    let (upstream, latch) = Upstream::with_latch();
+    let proxy = builder(&upstream, "").start();
+
+    let mut client = H2Client::connect(proxy.address());
+    let mut stream = client.start(H2Client::pay("k"), true);
+    latch.wait_for_waiters(1);
+    H2Client::reset(&mut stream, h2::Reason::CANCEL);
+
+    wait_for_recent(&proxy, "pay", &["1 abandoned"]);
+    assert_starts_with(
+        &proxy,
+        "In the last 15 minutes, 0 of 1 protected request got a 2xx. The others:\n     \
+         1  pay  the client left before the answer",
+    );
+
+    latch.open();
+    upstream.wait_executions(1);
+}
+
+#[test]
+fn answers_outlast_a_reload_unless_their_route_is_gone() {
+    let upstream = Upstream::payments();
+    let proxy = builder(&upstream, "").start();
+    upstream.stop();
+    pay(&proxy, 0..5, 502);
+    let failed = "5 502 not-executed upstream-unreachable";
+    wait_for_recent(&proxy, "pay", &[failed]);
+
+    let moved = Proxy::builder(&upstream)
+        .route("name = 'first'\npath = '/first'")
+        .route(PAY);
+    proxy.reload(&moved).unwrap();
+    upstream.restart();
+    pay(&proxy, 0..1, 201);
+
+    wait_for_recent(&proxy, "pay", &[failed, "1 201 executed"]);
+    assert_failing(&proxy, true);
+    assert_eq!(route(&proxy, "first")["recent"], json!([]));
+
+    let renamed = Proxy::builder(&upstream).route("name = 'renamed'\npath = '/pay'");
+    proxy.reload(&renamed).unwrap();
+    assert_eq!(Scrape::fetch(&proxy).sum("oncegate_requests_failing"), 0.0);
+    proxy.reload(&moved).unwrap();
+    assert_eq!(route(&proxy, "pay")["recent"], json!([]));
+}
