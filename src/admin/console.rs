@@ -57,6 +57,11 @@ const FILES: &[StaticFile] = &[
         content: include_str!("console/overview.js"),
     },
     StaticFile {
+        path: "/ui/recent.js",
+        media_type: JAVASCRIPT,
+        content: include_str!("console/recent.js"),
+    },
+    StaticFile {
         path: "/ui/records.js",
         media_type: JAVASCRIPT,
         content: include_str!("console/records.js"),

@@ -16,6 +16,11 @@ export function svgElement(tag, attributes, ...children) {
   return fill(document.createElementNS("http://www.w3.org/2000/svg", tag), attributes, children);
 }
 
+/** Splits `text` into nodes, with the parts between backticks as code. */
+export function withCode(text) {
+  return text.split("`").map((part, index) => (index % 2 ? element("code", {}, part) : part));
+}
+
 const escapeCharacter = (character) => `\\u{${character.codePointAt(0).toString(16)}}`;
 
 /**
@@ -67,9 +72,10 @@ const LARGER_UNITS = [
   { name: "minute", seconds: 60 },
 ];
 
-/** Shows an RFC 3339 timestamp as, for example, "5 minutes ago". */
-export function relativeTime(timestamp) {
-  const seconds = (Date.parse(timestamp) - Date.now()) / 1000;
+/** Shows an RFC 3339 timestamp as, for example, "5 minutes ago". `now` is in Unix milliseconds. */
+export function relativeTime(timestamp, now = Date.now()) {
+  // The negation turns an age of zero into -0, which is formatted as the past.
+  const seconds = -(now - Date.parse(timestamp)) / 1000;
   const unit = LARGER_UNITS.find((larger) => Math.abs(seconds) >= larger.seconds) ?? SECOND;
 
   const text = RELATIVE_TIME.format(Math.trunc(seconds / unit.seconds), unit.name);

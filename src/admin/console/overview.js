@@ -1,41 +1,22 @@
-// The overview page. The server keeps only totals, so the timelines are built from successive
-// polls.
+// The overview page.
 
 import { request, storeRole } from "./api.js";
-import { byId, element, pluralize, relativeTime, routeLabel, svgElement } from "./dom.js";
+import { byId, element, pluralize, relativeTime, routeLabel, svgElement, withCode } from "./dom.js";
+import { recentAnswers, timeline } from "./recent.js";
 
 export const POLL_SECONDS = 5;
-const TIMELINE_SECONDS = 300;
-/** How much of its interval a bar of a timeline covers. */
-const BAR_WIDTH_RATIO = 0.8;
 
-/** The counts that a timeline shows. Each is also the CSS class that gives it a color. */
-const SERIES_NAMES = [
-  "executed",
-  "server_errors",
-  "replayed",
-  "released",
-  "rejected",
-  "unknown",
-  "cancelled",
-];
-
-const SENT_AGAIN = "a retry is sent to the API again, so the request may run twice.";
 const ONLY_CONFIRMED =
   "oncegate asks the API whether the request ran. If it did, a retry gets the result. " +
   "Otherwise a person must decide.";
 
 /** Each `kind` of the report's `lost_response`, for a reader who does not know oncegate's terms. */
 const AFTER_NO_ANSWER = {
-  unprotected: SENT_AGAIN,
-  "executes-again": SENT_AGAIN,
+  "executes-again": "a retry is sent to the API again, so the request may run twice.",
   unchecked: ONLY_CONFIRMED,
   "confirms-only": ONLY_CONFIRMED,
   automatic: "oncegate asks the API whether the request ran, and sends a retry only if it did not.",
 };
-
-/** Recent `/overview` responses, oldest first, each with its arrival `time` in seconds. */
-let samples = [];
 
 export async function refreshOverview() {
   let failure = "";
@@ -43,13 +24,14 @@ export async function refreshOverview() {
     const [overview, report] = await Promise.all([request("overview"), request("report")]);
     // A reload of the configuration can give the token another role.
     storeRole(overview.role);
-    addSample(overview);
-    showFindings(report, overview);
+    byId("recent").replaceChildren(...recentAnswers(report));
+    showFindings(report);
     showUnknownCount(report.unknown_records);
     showInstance(overview);
     showRoutes(report.routes, overview.configuration.routes);
   } catch (error) {
     failure = `${error.message} The figures below are out of date.`;
+    byId("recent").replaceChildren();
     byId("findings").replaceChildren();
     showFigure("health", "Unreachable", "error");
   }
@@ -69,10 +51,9 @@ function showFigure(id, text, tone) {
   byId(id).className = `figure ${tone}`;
 }
 
-/** Shows the problems of the instance and of all routes, and then the instance's notes. */
-function showFindings(report, { ready }) {
+/** Shows the problems of the instance and of all routes, the unknown outcomes, and the notes. */
+function showFindings(report) {
   const { problems, notes, routes } = report;
-  const hasNote = (name) => notes.some(({ kind }) => kind === name);
 
   const nodes = problems.map((problem) => finding("Problem", "notice error", problem));
   for (const route of routes) {
@@ -82,25 +63,10 @@ function showFindings(report, { ready }) {
 
   if (report.unknown_records) {
     const count = pluralize(report.unknown_records, "unknown outcome");
-    nodes.push(banner("#unknown", `${count} to resolve`));
-  }
-  if (report.recent_suspected_duplicates) {
-    const count = pluralize(report.recent_suspected_duplicates, "suspected duplicate");
-    nodes.push(headline("warning", `${count} in the last hour`));
-  }
-  if (hasNote("server-errors")) nodes.push(banner("#errors", "Stored server errors to check"));
-  if (hasNote("upstream-unreachable")) nodes.push(headline("error", "The API is unreachable"));
-
-  if (!nodes.length) {
-    // Green would distract from a note such as a store that is not durable.
-    const tone = ready && !notes.length ? "success" : "neutral";
-    nodes.push(headline(tone, "No problems found"));
+    nodes.push(element("a", { class: "notice warning", href: "#unknown" }, `${count} to resolve`));
   }
   byId("findings").replaceChildren(...nodes, ...notes.map(note));
 }
-
-const headline = (tone, text) => element("strong", { class: `notice ${tone}` }, text);
-const banner = (href, text) => element("a", { class: "notice warning", href }, text);
 
 function showInstance({ ready, reasons, version, since, routes, configuration: { store } }) {
   showFigure("health", ready ? "Ready" : "Not ready", ready ? "neutral" : "error");
@@ -137,15 +103,15 @@ function routeCard(route, { methods, host, path }) {
     element("code", { class: "muted" }, `${methods.join(", ")} ${host ?? ""}${path ?? ""}`),
     ...countsChart(counts(route).filter(({ count }) => count > 0)),
     ...headers,
-    ...timeline(route.name, samples.at(-1).time),
+    ...timeline(route.recent),
     ...afterNoAnswer(route.lost_response),
     ...route.notes.map(note),
   );
 }
 
-/** Says what a retry gets if the API does not answer. Returns no nodes for the default. */
+/** Says what a retry gets if the API does not answer, on an enforcing route that changes the default. */
 function afterNoAnswer({ kind, message }) {
-  if (kind === "operator") return [];
+  if (kind === "operator" || kind === "unprotected") return [];
 
   const label = element("strong", {}, "If the API does not answer: ");
   return [element("p", { title: message }, label, AFTER_NO_ANSWER[kind] ?? message)];
@@ -195,20 +161,6 @@ function finding(label, className, { message, remedy }) {
   return node;
 }
 
-/** Splits `text` into nodes, with the parts between backticks as code. */
-function withCode(text) {
-  return text.split("`").map((part, index) => (index % 2 ? element("code", {}, part) : part));
-}
-
-function addSample({ since, routes }) {
-  const time = performance.now() / 1000;
-  // A different `since` means that the instance restarted and its totals were reset.
-  samples = samples.filter(
-    (sample) => sample.since === since && time - sample.time <= TIMELINE_SECONDS,
-  );
-  samples.push({ since, time, routes });
-}
-
 /** Draws one horizontal bar per row. Returns no nodes if there are none. */
 function countsChart(rows) {
   const largest = Math.max(...rows.map(({ count }) => count));
@@ -222,48 +174,4 @@ function countsChart(rows) {
     return element("div", { class: `total ${tone}` }, label, bar, total);
   });
   return bars.length ? [element("div", {}, ...bars)] : [];
-}
-
-/**
- * Draws one stacked bar per poll. The x axis is seconds before `now`, and the y axis is the rate
- * per second. Returns no nodes if there has been no request.
- */
-function timeline(route, now) {
-  const bars = [];
-  let peak = 0;
-  for (let index = 1; index < samples.length; index += 1) {
-    const previous = samples[index - 1];
-    const current = samples[index];
-    const seconds = current.time - previous.time;
-
-    let stacked = 0;
-    for (const series of SERIES_NAMES) {
-      const increase = totalIn(current, route, series) - totalIn(previous, route, series);
-      const rate = increase / seconds;
-      if (rate > 0) {
-        stacked += rate;
-        // The y axis of SVG points down, so the bars have negative coordinates.
-        const position = { x: previous.time - now, y: -stacked };
-        const size = { width: seconds * BAR_WIDTH_RATIO, height: rate };
-        bars.push(svgElement("rect", { class: series, ...position, ...size }));
-      }
-    }
-    peak = Math.max(peak, stacked);
-  }
-  if (!bars.length) return [];
-
-  const viewBox = [-TIMELINE_SECONDS, -peak, TIMELINE_SECONDS, peak].join(" ");
-  const attributes = {
-    class: "timeline",
-    viewBox,
-    preserveAspectRatio: "none",
-    "aria-hidden": true,
-  };
-  const chart = svgElement("svg", attributes, ...bars);
-  const caption = `Last 5 minutes, while this page is open: peak ${peak.toFixed(1)}/s`;
-  return [element("div", {}, chart, element("small", { class: "muted" }, caption))];
-}
-
-function totalIn(sample, route, series) {
-  return sample.routes[route]?.[series] ?? 0;
 }

@@ -384,7 +384,7 @@ const scenarios = {
     assert.equal(await page.getByRole("navigation").count(), 0);
     await screenshot(page, "wrong-token");
     await signIn(page);
-    await waitForText(page, "No problems found");
+    await waitForText(page, "In the last 15 minutes, no request had a key.");
     await waitForFigure(page, "health", "Ready");
     assert.equal(await page.locator(".total").count(), 0);
     await screenshot(page, "idle");
@@ -431,11 +431,10 @@ const scenarios = {
     const page = await open(browser);
     const listings = recordListings(page);
     await signIn(page);
-    await page.getByRole("link", { name: "Stored server errors to check" }).waitFor();
-    assert.equal(await page.getByText("No problems found").count(), 0);
+    await waitForText(page, "2 requests got a server error that was stored");
     await waitForText(page, "Executed2Server errors2");
-    await screenshot(page, "server-errors-banner");
-    await page.getByRole("link", { name: "Stored server errors to check" }).click();
+    await screenshot(page, "server-errors-note");
+    await goTo(page, "Records");
     await chooseView(page, "All");
     await page.getByLabel("Search").fill("order-1");
     await waitForText(page, "Choose Search");
@@ -565,16 +564,17 @@ const scenarios = {
     await signIn(page);
     await waitForText(page, "Unknown1Rejected: outcome-unknown1");
     await page.locator("#findings a[href='#unknown']", { hasText: "1 unknown outcome to resolve" }).waitFor();
-    assert.equal(await page.getByText("No problems found").count(), 0);
-    assert.equal(await page.locator(".timeline").count(), 0);
+
+    // These requests ended before the page was opened.
+    await waitForText(page, "In the last 15 minutes, 0 of 3 protected requests got a 2xx.");
+    await page.locator(".timeline rect.error").first().waitFor();
 
     // `lost` was first used with another body.
     for (const key of [..."abcdefgh", ..."abc", "lost", "lost"]) await send("/pay", "a", key);
     await waitForText(page, "Executed8Server errors1Replayed3Unknown1Rejected: key-reused2Rejected: outcome-unknown1");
     await waitForFigure(page, "replayed", "3");
     await page.locator(".timeline rect.replayed").first().waitFor();
-    const afterNoAnswer = page.locator("#routes article", { hasText: "If the API does not answer" }).locator("h3");
-    assert.deepEqual(await afterNoAnswer.allTextContents(), ["create-refund shadow"]);
+    assert.equal(await page.getByText("If the API does not answer").count(), 0);
     await waitForText(page, "Without a key1Requests without a key had the header x-idempotency-key");
     const titles = await page.locator("#overview-page h3").allTextContents();
     assert.deepEqual(titles, ["create-payment enforce", "create-refund shadow", "All other requests enforce"]);
@@ -589,7 +589,16 @@ const scenarios = {
     await send("/refund", "a", "refund");
     await send("/refund", "a", "refund");
     await page.locator("#findings .error", { hasText: "Problem in create-refund: 1 request repeated" }).waitFor();
-    assert.equal(await page.getByText("No problems found").count(), 0);
+    await waitForText(page, "In the last 15 minutes, 11 of 16 protected requests got a 2xx.");
+    await waitForText(page, "Enforcing create-refund would have refused 0 of 2 since the start");
+    await waitForText(page, "2create-refundthe route is in shadow mode");
+    assert.deepEqual(await page.locator(".answers :is(strong, span:nth-child(3))").allTextContents(), [
+      ...["2", "422 key-reused"],
+      ...["1", "409 outcome-unknown: an earlier attempt may have executed"],
+      ...["1", "500 executed"],
+      ...["1", "502 unknown"],
+      ...["2", "the route is in shadow mode"],
+    ]);
     await page.screenshot({ path: `${screenshotDir}/overview.png`, fullPage: true, caret: "initial" });
 
     await expectToFitPhone(page);
@@ -600,13 +609,15 @@ const scenarios = {
     const page = await open(browser);
     await signIn(page);
     await waitForText(page, "the API was unreachable");
-    const headlines = await page.locator("#findings > strong").allTextContents();
-    assert.deepEqual(headlines, ["1 suspected duplicate in the last hour", "The API is unreachable"]);
+    await waitForText(page, "5All other requests502 upstream-unreachable: ");
+    await waitForText(page, "Problem in All other requests: in the last 5 minutes, oncegate itself answered 5");
+    await waitForText(page, "1 request may have executed again");
+    await waitForText(page, "If the API does not answer: a retry is sent to the API again");
     await screenshot(page, "api-down");
 
     await page.route(/\/report$/, (route) => route.abort());
     await waitForFigure(page, "health", "Unreachable");
-    assert.equal(await page.locator("#findings > *").count(), 0);
+    assert.equal(await page.locator("#recent > *, #findings > *").count(), 0);
   },
 
   async demo(browser) {

@@ -390,14 +390,18 @@ fn overview_shows_traffic_and_shadow_findings() {
 #[test]
 fn overview_shows_a_duplicate_and_an_unreachable_api_and_instance() {
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).start();
+    let proxy = Proxy::builder(&upstream)
+        .defaults("unknown = 'retry'")
+        .start();
     for token in ["old", "new"] {
         proxy
             .send(&Req::pay("twice").auth(token))
             .expect(201, "", "executed");
     }
     upstream.stop();
-    assert_eq!(proxy.send(&Req::pay("k")).status, 502);
+    for _ in 0..5 {
+        assert_eq!(proxy.send(&Req::pay("k")).status, 502);
+    }
 
     browse("unreachable", &proxy, "");
 }
