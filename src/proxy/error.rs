@@ -5,8 +5,8 @@ use std::time::Duration;
 use http::{HeaderMap, StatusCode, request::Parts};
 use oncegate_core::{
     idempotency::{
-        NotStored, Overload, Policy, Rejection, UnknownReason, WallMillis, policy::OnUnknown,
-        protocol::rejection::retry_after,
+        HeaderList, NotStored, Overload, Policy, Rejection, UnknownReason, WallMillis,
+        policy::OnUnknown, protocol::rejection::retry_after,
     },
     routes::Route,
 };
@@ -58,6 +58,8 @@ pub(super) enum ProxyError {
         original_status: StatusCode,
         idempotency_status: IdempotencyStatus,
     },
+    #[from]
+    LoggedOut(LoggedOut),
     /// The `replay.authorize` request, which checks that the caller may get a stored response,
     /// failed or got an unusable response.
     AuthorizationFailed,
@@ -71,6 +73,15 @@ pub(super) struct NoAnswer {
     pub(super) reason: UnknownReason,
     /// The cause for the access log, which is more exact than the stored `reason`.
     pub(super) cause: &'static str,
+}
+
+/// An answer to a `forward-auth` or `replay.authorize` request that says that nobody is logged in,
+/// in a form that the client must not get, such as a redirect.
+#[derive(Debug)]
+pub(crate) struct LoggedOut {
+    pub(super) cause: &'static str,
+    /// The answer's CORS headers, without which a page on another origin cannot read the 401.
+    pub(super) cors_headers: HeaderList,
 }
 
 impl From<Overload> for ProxyError {
@@ -114,7 +125,9 @@ impl ProxyError {
             Self::StillRunning | Self::NoResponse(_) | Self::ResponseTruncated { .. } => {
                 RequestOutcome::Executed
             }
-            Self::AuthorizationFailed | Self::AuthorizationTimedOut => RequestOutcome::Denied,
+            Self::LoggedOut(_) | Self::AuthorizationFailed | Self::AuthorizationTimedOut => {
+                RequestOutcome::Denied
+            }
         }
     }
 
@@ -149,6 +162,10 @@ impl ProxyError {
                 original_status,
                 idempotency_status,
             } => response_truncated(*original_status, *idempotency_status),
+            Self::LoggedOut(LoggedOut {
+                cause,
+                cors_headers,
+            }) => Problem::logged_out(cors_headers.clone()).with_cause(cause),
             Self::AuthorizationFailed => Problem::new(
                 ProblemType::UpstreamUnreachable,
                 "A response is stored for this idempotency key, but the authorization check \

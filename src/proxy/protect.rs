@@ -73,6 +73,7 @@ pub(super) async fn protect(
             Ok(Identified::Denied(response)) => {
                 return Ok(Box::pin(deny(context, *response, upload)).await);
             }
+            Ok(Identified::LoggedOut(logged_out)) => return Err(logged_out.into()),
             Err(Rejection::UpstreamUnreachable) => {
                 let waiting =
                     wait_to_identify(context, route, key, upload, &mut parsed, wait, access);
@@ -152,7 +153,7 @@ async fn wait_to_identify(
         .await
 }
 
-/// Passes on the 401 or 403 with which the upstream has answered the `forward-auth` request.
+/// Passes on the response with which the upstream has denied the `forward-auth` request.
 async fn deny(context: &RequestContext, response: AuthResponse, upload: &mut impl Upload) -> Reply {
     let mut reply = response.into_denial(context);
 

@@ -1,15 +1,15 @@
 //! Shadow mode: forwards requests unprotected, and reports how enforcement would have handled them.
 //!
-//! Observation must not change or delay the traffic. [`ObservedUpload`] hashes the body as it
-//! streams. A detached [`Observer`] task then claims a *shadow record*, which is separate from the
-//! real one and keeps only a status, and reports its prediction: to execute the request, replay a
-//! response, block it while an earlier one runs, or reject it. Requests that cannot be observed are
-//! counted separately.
+//! Observation must not change the traffic, and delays it only for a `forward-auth` lookup.
+//! [`ObservedUpload`] hashes the body as it streams. A detached [`Observer`] task then claims a
+//! *shadow record*, which is separate from the real one and keeps only a status, and reports its
+//! prediction: to execute the request, replay a response, block it while an earlier one runs, or
+//! reject it. Requests that cannot be observed are counted separately.
 
 mod observer;
 mod upload;
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use http::{Response, StatusCode};
 use http_body_util::BodyExt as _;
@@ -22,7 +22,10 @@ use oncegate_core::{
     },
     routes::Route,
 };
-use tokio::sync::{Semaphore, oneshot};
+use tokio::{
+    sync::{Semaphore, oneshot},
+    time::timeout,
+};
 
 use self::{
     observer::Observer,
@@ -41,6 +44,10 @@ use crate::upstream::{Destination, LastAddress};
 
 /// The maximum number of concurrent observations. Further requests are forwarded without one.
 const MAX_OBSERVED_REQUESTS: usize = 1024;
+
+/// How long a request waits for its `forward-auth` lookup, including any wait for a connection. The
+/// lookup is then cancelled, and the request is forwarded without an observation.
+const MAX_LOOKUP_DELAY: Duration = Duration::from_secs(1);
 
 const MEMORY_DIVISOR: u64 = 4;
 
@@ -112,7 +119,7 @@ pub(super) async fn forward(
     access: &mut AccessLog,
 ) -> Response<Body> {
     let (sender, receiver) = oneshot::channel();
-    let upload = start_observer(context, Arc::clone(&route), key, upload, receiver);
+    let upload = start_observer(context, Arc::clone(&route), key, upload, receiver).await;
     let inbound = Arc::clone(&context.inbound);
     access.cause = Some(cause::shadowed(&route));
 
@@ -141,7 +148,7 @@ pub(super) async fn forward(
 }
 
 /// Spawns the observer task and returns the body to forward in place of `upload`.
-fn start_observer(
+async fn start_observer(
     context: &RequestContext,
     route: Arc<Route>,
     key: AdmittedKey,
@@ -169,8 +176,15 @@ fn start_observer(
         return upload.boxed_unsync();
     };
 
+    let identifying = PendingIdentity::from_head(context, &route, key);
+    let Ok(identity) = timeout(MAX_LOOKUP_DELAY, identifying).await else {
+        let reason = "the forward-auth lookup took more than a second";
+        observations.record_not_observed(&route, reason);
+        return upload.boxed_unsync();
+    };
+
     // If the head alone would be rejected, the observer needs no body, so it is not wrapped.
-    let (upload, request) = match PendingIdentity::from_head(context, &route, key) {
+    let (upload, request) = match identity {
         Ok(identity) => {
             let (observed_upload, body) = ObservedUpload::new(upload, context, &route);
             let request = PendingRequest { identity, body };
@@ -231,7 +245,11 @@ struct PendingIdentity {
 
 impl PendingIdentity {
     /// Fails if enforcement would reject the request whatever its body is.
-    fn from_head(
+    ///
+    /// If the key is known, this waits for the `forward-auth` lookup. Some frameworks, such as
+    /// Laravel, save the whole session after each request, so a lookup that ran beside the request
+    /// could undo its changes to the session.
+    async fn from_head(
         context: &RequestContext,
         route: &Route,
         key: AdmittedKey,
@@ -239,10 +257,11 @@ impl PendingIdentity {
         match key {
             AdmittedKey::Rejected(rejection) => Err(rejection),
             AdmittedKey::Found(key) => {
-                let caller = PendingCaller::identify(context, route)?;
+                let pending = PendingCaller::identify(context, route)?;
+                let caller = pending.resolve(route).await?;
                 Ok(Self {
                     key: Some(key),
-                    caller: Ok(caller),
+                    caller: Ok(PendingCaller::Known(caller)),
                 })
             }
             AdmittedKey::InBody => Ok(Self {
@@ -256,7 +275,7 @@ impl PendingIdentity {
 /// A caller, as far as it can be identified without waiting.
 enum PendingCaller {
     Known(Caller),
-    /// The observer task asks the upstream, so that the request is not delayed.
+    /// The upstream has yet to be asked. If the key is in the body, the observer task does that.
     ForwardAuth(RequestContext, VerifiedIdentity),
 }
 
@@ -266,7 +285,7 @@ impl PendingCaller {
 
         let credentials = identify::verify_with_cached_keys(context, policy)?;
         if policy.scope.forward_auth.is_some() {
-            // The lookup runs beside the request, and must not replace its address in the log.
+            // The lookup may run beside the request, and must not replace its address in the log.
             let context = RequestContext {
                 last_address: LastAddress::default(),
                 ..context.clone()
@@ -288,7 +307,11 @@ impl PendingCaller {
         let lookup = with_forward_auth(&context, route, &Destination::Any, credentials);
         match Box::pin(lookup).await? {
             Identified::Caller(caller) => Ok(caller),
-            Identified::Denied(_) => Err(Rejection::CallerUnknown),
+            // A rate limit says nothing about the request's credentials.
+            Identified::Denied(response) if response.is_rate_limited() => {
+                Err(Rejection::IdentityUnavailable)
+            }
+            Identified::Denied(_) | Identified::LoggedOut(_) => Err(Rejection::CallerUnknown),
         }
     }
 }

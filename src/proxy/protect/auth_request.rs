@@ -14,12 +14,13 @@ use crate::{
     BoxError,
     proxy::{
         body::{self, Reservation, ResponseBuffer},
+        error::LoggedOut,
         passthrough,
-        reply::{self, IdempotencyStatus, Reply},
+        reply::{self, IdempotencyStatus, Reply, cors},
         request::RequestContext,
     },
     runtime::shutdown::Phase,
-    telemetry::metrics::RequestOutcome,
+    telemetry::{LogLimiter, metrics::RequestOutcome},
     upstream::{Destination, RequestBody, UpstreamBody, headers},
 };
 
@@ -58,6 +59,42 @@ pub(crate) struct AuthResponse {
 }
 
 impl AuthResponse {
+    /// Returns whether this is a redirect of the kind that leads to a login page.
+    ///
+    /// No redirect may be passed on. The client would follow it, and take the 200 of its target for
+    /// the result of the operation.
+    pub(super) fn is_login_redirect(&self) -> bool {
+        [StatusCode::FOUND, StatusCode::SEE_OTHER].contains(&self.head.status)
+    }
+
+    pub(crate) fn is_rate_limited(&self) -> bool {
+        self.head.status == StatusCode::TOO_MANY_REQUESTS
+    }
+
+    /// Takes this response of `endpoint` to mean that the user is logged out. That may be wrong, as
+    /// for a redirect to a maintenance page, so it also warns once per minute.
+    pub(super) fn into_logged_out(
+        self,
+        route: &RouteName,
+        endpoint: &AuthorizeRequest,
+        cause: &'static str,
+    ) -> LoggedOut {
+        static WARNINGS: LogLimiter<60> = LogLimiter::new();
+
+        if WARNINGS.allow() {
+            tracing::warn!(
+                %route, %endpoint, status = self.head.status.as_u16(), cause,
+                "treating a caller as logged out; if users who are logged in get 401 \
+                 caller-unknown, check what the endpoint answers (logged once per minute)"
+            );
+        }
+
+        LoggedOut {
+            cause,
+            cors_headers: cors::response_headers(&self.head.headers),
+        }
+    }
+
     pub(super) fn into_denial(self, context: &RequestContext) -> Reply {
         let Self {
             head,
@@ -102,6 +139,7 @@ pub(super) fn build(
 ///
 /// - the query parameters and headers that identify the caller, such as `Authorization`;
 /// - all cookies;
+/// - the headers that describe the client, such as `User-Agent`, to which a session may be bound;
 /// - the headers that a tool has added, because the upstream may require a platform's signature;
 /// - the forwarding headers, such as `X-Forwarded-For`.
 ///
@@ -122,6 +160,7 @@ pub(super) fn with_credentials(
     let is_included = |name: &HeaderName| {
         *name == header::COOKIE
             || credentials.contains_key(name)
+            || caller::is_client_header(name)
             || caller::is_tool_header(name)
             || headers::is_forwarding(name)
     };

@@ -23,7 +23,9 @@ use super::auth_request::{self, AuthError, AuthResponse};
 use crate::{
     BoxError,
     proxy::{
-        body, passthrough,
+        body,
+        error::LoggedOut,
+        passthrough,
         random::{random_pseudonym, random_token},
         request::RequestContext,
     },
@@ -43,8 +45,9 @@ const MAX_ENTRIES: usize = 10_000;
 pub(super) enum Lookup {
     /// A hash of the caller's ID, or `None` for a request without credentials.
     Accepted(Option<UpstreamIdentity>),
-    /// A 401 or 403 response.
+    /// A response that the client gets as it is. See [`is_denial`].
     Denied(Box<AuthResponse>),
+    LoggedOut(LoggedOut),
 }
 
 /// # Errors
@@ -107,7 +110,14 @@ pub(super) async fn look_up(
     if is_denial(response.head.status) {
         return Ok(Lookup::Denied(Box::new(response)));
     }
-    let identity = read_identity(&response.head, &response.body, settings).map_err(unavailable)?;
+    let identity = match read_identity(&response.head, &response.body, settings) {
+        Ok(identity) => identity,
+        Err(error) => {
+            let cause = logged_out_cause(&response, settings).ok_or_else(|| unavailable(error))?;
+            let logged_out = response.into_logged_out(&route.name, &settings.request, cause);
+            return Ok(Lookup::LoggedOut(logged_out));
+        }
+    };
 
     // An ID that was obtained without credentials, such as "guest", does not distinguish callers.
     // It is therefore neither used nor cached.
@@ -211,10 +221,11 @@ fn negotiate_body(head: &mut Parts, settings: &ForwardAuth) -> Result<(), AuthEr
         return Ok(());
     }
 
+    // Rails takes a list with `*/*` for a browser's, and answers with HTML or a redirect.
     let accept = if let FieldSource::Xml(_) = settings.identity {
-        "application/xml, text/xml, */*;q=0.1"
+        "application/xml, text/xml, application/*;q=0.1"
     } else {
-        "application/json, */*;q=0.1"
+        "application/json, application/*;q=0.1"
     };
     let negotiation = [
         (header::ACCEPT, accept),
@@ -229,8 +240,29 @@ fn negotiate_body(head: &mut Parts, settings: &ForwardAuth) -> Result<(), AuthEr
     Ok(())
 }
 
+/// Returns whether `status` refuses the caller, as the operation itself would have. Some APIs
+/// answer a malformed or expired token with 400 or 422.
 fn is_denial(status: StatusCode) -> bool {
-    status == StatusCode::UNAUTHORIZED || status == StatusCode::FORBIDDEN
+    matches!(status.as_u16(), 400 | 401 | 403 | 422 | 429)
+}
+
+/// Returns how a response without an ID shows that nobody is logged in, or `None` if it does not.
+/// A member that is merely absent shows nothing, because the API may have renamed it.
+fn logged_out_cause(response: &AuthResponse, settings: &ForwardAuth) -> Option<&'static str> {
+    if response.is_login_redirect() {
+        return Some("the forward-auth request was redirected");
+    }
+
+    let FieldSource::Json(pointer) = &settings.identity else {
+        return None;
+    };
+    let message = Message {
+        headers: &response.head.headers,
+        query: "",
+        body: &response.body,
+    };
+    let has_no_user = response.head.status.is_success() && pointer.is_blank_in(&message);
+    has_no_user.then_some("the forward-auth response is empty or null")
 }
 
 fn read_identity(
@@ -241,7 +273,7 @@ fn read_identity(
     let status = head.status;
     if !status.is_success() {
         let status = status.as_u16();
-        let cause = format!("expected status 2xx, 401 or 403, but got {status}");
+        let cause = format!("unexpected status {status}");
         return Err(AuthError::failed(cause));
     }
 

@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     jwt::{Verifier, VerifyError},
-    proxy::{access_log::AccessLog, request::RequestContext},
+    proxy::{access_log::AccessLog, error::LoggedOut, request::RequestContext},
     upstream::Destination,
 };
 
@@ -30,6 +30,7 @@ pub(crate) enum Identified {
     Caller(Caller),
     /// The upstream rejected the `forward-auth` request. The client gets this response.
     Denied(Box<AuthResponse>),
+    LoggedOut(LoggedOut),
 }
 
 /// Identifies the caller on an enforcing route. Does not access the store. A `forward-auth` lookup
@@ -76,6 +77,7 @@ pub(crate) async fn with_forward_auth(
         match forward_auth::look_up(context, route, destination, settings).await? {
             Lookup::Accepted(identity) => verified.upstream = identity,
             Lookup::Denied(response) => return Ok(Identified::Denied(response)),
+            Lookup::LoggedOut(logged_out) => return Ok(Identified::LoggedOut(logged_out)),
         }
     }
 

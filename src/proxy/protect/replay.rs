@@ -37,7 +37,7 @@ use crate::{
 #[must_use]
 enum Authorization {
     Granted,
-    /// The status was not 2xx. The client gets the endpoint's response.
+    /// The status was 4xx or above. The client gets the endpoint's response.
     Denied(Reply),
 }
 
@@ -151,7 +151,7 @@ async fn authorize(
     let head = auth_request::build(context, &route.policy, endpoint)
         .map_err(|error| report_failure(endpoint, &error, log))?;
 
-    let is_denial = |status: StatusCode| !status.is_success();
+    let is_denial = |status: StatusCode| status >= StatusCode::BAD_REQUEST;
     let body_limit = route.policy.max_response_body;
     let response = auth_request::send(
         context,
@@ -164,11 +164,19 @@ async fn authorize(
     .await
     .map_err(|error| report_failure(endpoint, &error, log))?;
 
-    if is_denial(response.head.status) {
-        let denial = response.into_denial(context);
-        return Ok(Authorization::Denied(denial));
+    let status = response.head.status;
+    if status.is_success() {
+        Ok(Authorization::Granted)
+    } else if is_denial(status) {
+        Ok(Authorization::Denied(response.into_denial(context)))
+    } else if response.is_login_redirect() {
+        let cause = "the `replay.authorize` request was redirected";
+        let logged_out = response.into_logged_out(&route.name, endpoint, cause);
+        Err(logged_out.into())
+    } else {
+        let error = AuthError::failed(format!("unexpected status {}", status.as_u16()));
+        Err(report_failure(endpoint, &error, log))
     }
-    Ok(Authorization::Granted)
 }
 
 /// Returns the error for the client. Also logs the failure, unless its cause is logged elsewhere.

@@ -24,6 +24,7 @@ use http::{
     },
 };
 use oncegate_core::idempotency::{
+    HeaderList,
     message::request::{is_preflight, single_header},
     policy::STATUS_HEADER,
 };
@@ -222,10 +223,27 @@ impl CorsRequest {
     }
 }
 
+/// Returns the headers with which the upstream lets a script read a response, for a problem that
+/// takes the place of that response.
+pub(crate) fn response_headers(headers: &HeaderMap) -> HeaderList {
+    let names = [
+        ACCESS_CONTROL_ALLOW_ORIGIN,
+        ACCESS_CONTROL_ALLOW_CREDENTIALS,
+        ACCESS_CONTROL_EXPOSE_HEADERS,
+        VARY,
+    ];
+
+    headers
+        .iter()
+        .filter(|(name, _)| names.contains(name))
+        .map(|(name, value)| (name.clone(), value.clone()))
+        .collect()
+}
+
 /// Returns whether the response is a replay or the upstream's denial of an authorization request
 /// (`forward_auth` or `replay.authorize`), which the client gets with
-/// `Idempotency-Status: not-executed`. The upstream produced both without receiving this request's
-/// `Origin`, so it could not add the right CORS headers.
+/// `Idempotency-Status: not-executed`. A replay may have been produced for another `Origin`, and
+/// the endpoint of a denial may be one that the upstream does not offer to scripts.
 fn is_replay_or_denial(headers: &HeaderMap) -> bool {
     headers.get(STATUS_HEADER).is_some_and(|status| {
         status == IdempotencyStatus::Replayed.as_str()

@@ -71,6 +71,9 @@ pub(super) struct IsProblem;
 
 const ALLOWED_METHODS: &str = "GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS";
 
+/// Every 401 must have a challenge (RFC 9110 §15.5.2).
+const CHALLENGE: &str = "Bearer realm=\"oncegate\"";
+
 pub(crate) fn rejection_status(rejection: &Rejection, policy: &Policy) -> StatusCode {
     // The request's headers affect only the problem's `detail`.
     Problem::rejection(rejection, policy, &HeaderMap::new()).status
@@ -275,6 +278,18 @@ impl Problem {
             .with_idempotency_status(IdempotencyStatus::Cancelled)
     }
 
+    /// Returns the 401 for a user whom the upstream has reported as logged out.
+    pub(crate) fn logged_out(cors_headers: HeaderList) -> Self {
+        let problem = Self {
+            headers: cors_headers,
+            ..Self::new(ProblemType::CallerUnknown, detail::LOGGED_OUT)
+        };
+
+        problem
+            .with_status(StatusCode::UNAUTHORIZED)
+            .with_header(header::WWW_AUTHENTICATE, CHALLENGE)
+    }
+
     fn request_invalid(description: &'static str) -> Self {
         let detail = format!("The request is invalid: {description}.");
         Self::new(ProblemType::RequestInvalid, detail).with_cause(description)
@@ -300,7 +315,7 @@ impl Problem {
         let description = detail::invalid_token(reason);
 
         // A request without a token gets no error code (RFC 6750 §3.1).
-        let mut challenge = "Bearer realm=\"oncegate\"".to_owned();
+        let mut challenge = CHALLENGE.to_owned();
         if reason != TokenRejection::Missing {
             challenge += &format!(", error=\"invalid_token\", error_description=\"{description}\"");
         }

@@ -3,6 +3,7 @@
 mod caller_headers;
 mod changing_credentials;
 mod client_cert;
+mod client_headers;
 mod digest_challenge;
 mod forged_subject;
 mod forward_auth;
@@ -12,6 +13,7 @@ mod jwt_secret;
 mod query_scope;
 mod replay_authorization;
 mod scope;
+mod shadow_lookup;
 mod suspected_duplicates;
 mod tool_headers;
 mod trusted_header;

@@ -32,7 +32,7 @@ pub(crate) use self::headers::is_caller_header;
 pub(super) use self::{credential::all_cookies, headers::compared_values};
 pub use self::{
     credential::bearer_token,
-    header_names::{is_credential_header, is_csrf_header, is_tool_header},
+    header_names::{is_client_header, is_credential_header, is_csrf_header, is_tool_header},
     headers::{compared_headers, credential_headers, with_query_credentials},
     trusted_headers::{PeerTrust, strip_untrusted_headers},
     verified::{ClaimValue, ClientCertificate, UpstreamIdentity, VerifiedIdentity, VerifiedToken},

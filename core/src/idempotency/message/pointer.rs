@@ -2,7 +2,7 @@
 
 use serde_json::value::RawValue;
 
-use super::{ExtractError, ParseSourceError, check_length, json};
+use super::{ExtractError, Message, ParseSourceError, check_length, json};
 
 /// A JSON Pointer (RFC 6901).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -61,6 +61,33 @@ impl JsonPointer {
         Ok(target.and_then(json::Target::value))
     }
 
+    /// Returns whether the body of `message` certainly says that there is no value: it is empty, is
+    /// `{}`, or has `null` on the pointer's path, as `{"user": null}` has for `/user/id`. A member
+    /// that is absent from any other object does not count.
+    pub fn is_blank_in(&self, message: &Message<'_>) -> bool {
+        if message.body.trim_ascii().is_empty() {
+            return true;
+        }
+        let Ok(document) = message.typed_body().and_then(|body| body.json()) else {
+            return false;
+        };
+
+        let bytes = document.get().bytes();
+        if bytes.filter(|byte| !byte.is_ascii_whitespace()).eq(*b"{}") {
+            return true;
+        }
+
+        let prefixes: Vec<_> = (0..=self.segments.len())
+            .map(|length| &self.segments[..length])
+            .collect();
+        json::select_all(document, &prefixes).is_ok_and(|targets| {
+            let mut on_path = targets
+                .into_iter()
+                .filter_map(|target| target.ok()?.value());
+            on_path.any(|value| value.get() == "null")
+        })
+    }
+
     pub(crate) fn split_last(&self) -> Option<(Self, &str)> {
         let (last, segments) = self.segments.split_last()?;
         let parent = Self {
@@ -106,4 +133,51 @@ pub(super) fn scalar(value: &RawValue) -> Option<String> {
         return None;
     }
     Some(json.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use http::HeaderMap;
+
+    use super::*;
+
+    #[test]
+    fn only_an_empty_body_or_null_on_the_path_is_blank() {
+        let pointer = JsonPointer::parse("/user/id").unwrap();
+        let is_blank = |body: &str| {
+            pointer.is_blank_in(&Message {
+                headers: &HeaderMap::new(),
+                query: "",
+                body: body.as_bytes(),
+            })
+        };
+
+        for body in [
+            "",
+            "\n",
+            "{}",
+            " {\n} ",
+            "null\n",
+            "\u{feff}null",
+            r#"{"user": null, "csrf": "a"}"#,
+            r#"{"user": {"id": null}}"#,
+        ] {
+            assert!(is_blank(body), "{body}");
+        }
+
+        for body in [
+            "[]",
+            "false",
+            "<html>",
+            r#""null""#,
+            r#"{"user": {}}"#,
+            r#"{"account": null}"#,
+            r#"{"user": {"uid": 7, "name": null}}"#,
+            r#"{"user": {"id": 7}}"#,
+            r#"{"user": null, "user": {"id": 7}}"#,
+            r#"{"user": null"#,
+        ] {
+            assert!(!is_blank(body), "{body}");
+        }
+    }
 }

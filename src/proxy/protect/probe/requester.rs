@@ -122,7 +122,7 @@ impl Requester<'_> {
             return Err(Failure::of_request(label, "too long"));
         };
 
-        // `with_credentials` keeps only the client's credentials, cookies and forwarding headers.
+        // `with_credentials` keeps only what the upstream needs to accept the client's credentials.
         // It also builds the requests that authorize a caller, hence the type of `endpoint`.
         let endpoint = AuthorizeRequest {
             method: Method::GET,

@@ -26,6 +26,10 @@ const ANONYMOUS_WITH_COOKIE: &str = "An anonymous request with an idempotency ke
      cookies, because one could be a user's session. This request was not executed; resend it \
      without cookies, and with the same key.";
 
+pub(super) const LOGGED_OUT: &str = "The upstream server reports that the caller is not logged \
+     in. This request was not executed, but an earlier one may have been. Log in and retry with \
+     the same idempotency key.";
+
 pub(super) const KEY_REUSED: &str = "This idempotency key was already used for a request that may \
      have been executed, and that differs in its method, host, path, query or body, or in a header \
      such as Content-Type. Resend that request unchanged to get its result. Use a new key only for \

@@ -5,7 +5,6 @@ use crate::support::{
     client::Req,
     doctor::{check_status, doctor},
     proxy::run_cli,
-    shadow::{PAY, send_and_count},
     upstream::{Script, Upstream},
 };
 
@@ -94,6 +93,9 @@ fn cache_is_used_only_for_an_identical_lookup() {
         base().header("Cookie", "a=b"),
         base().header("X-Org", "o"),
         base().host("b"),
+        base().header("Origin", "https://a.test"),
+        base().header("User-Agent", "a"),
+        base().header("User-Agent", "b"),
     ];
     for (index, request) in requests.iter().enumerate() {
         for key in [format!("a{index}"), format!("b{index}")] {
@@ -132,20 +134,31 @@ fn refusals_and_failures_do_not_claim_the_key() {
             (Some("Token"), "log in")
         );
     }
-    upstream.set_script(respond(403, "no"));
-    proxy.send(&request).expect(403, "", "not-executed");
+    for status in [400, 403, 422, 429] {
+        upstream.set_script(Script::on_request(move |exchange| {
+            let headers = [("Retry-After", "7"), ("Idempotency-Status", "executed")];
+            exchange.respond(status, &headers, b"no");
+        }));
+
+        let response = proxy.send(&request);
+
+        response.expect(status, "", "not-executed");
+        assert_eq!(response.headers("idempotency-status"), ["not-executed"]);
+        assert_eq!(response.header("retry-after"), Some("7"));
+        assert_eq!(response.text(), "no");
+    }
 
     let bodies = [
-        "",
         "<html>",
-        "{}",
-        r#"{"id":null}"#,
+        "[]",
+        r#"{"renamed":1}"#,
         r#"{"id":""}"#,
         r#"{"id":false}"#,
         r#"{"id":1,"id":2}"#,
     ];
     let mut scripts = bodies.map(|body| respond(200, body)).to_vec();
-    scripts.extend([302, 404, 429, 500].map(|status| respond(status, r#"{"id":1}"#)));
+    scripts.extend([301, 307, 404, 500].map(|status| respond(status, r#"{"id":1}"#)));
+    scripts.push(respond(500, "null"));
     scripts.push(Script::on_request(|exchange| exchange.close()));
     for script in scripts {
         upstream.set_script(script);
@@ -168,6 +181,85 @@ fn refusals_and_failures_do_not_claim_the_key() {
 }
 
 #[test]
+fn logged_out_user_gets_401_with_the_cors_headers_of_the_lookup() {
+    const REDIRECTED: &str = "the forward-auth request was redirected";
+    const BLANK: &str = "the forward-auth response is empty or null";
+    const CORS: [(&str, &str); 3] = [
+        ("access-control-allow-origin", "https://shop.test"),
+        ("access-control-allow-credentials", "true"),
+        ("vary", "Origin"),
+    ];
+
+    let upstream = Upstream::start(api_with_users());
+    let proxy = forward_auth_proxy(&upstream, JSON_ID).start();
+    let request = Req::pay("k1")
+        .auth("alice")
+        .header("Origin", "https://shop.test");
+    let cancellation = request.clone().header("Idempotency-Cancel", "true");
+    let mut client = proxy.connect();
+
+    for (status, body) in [
+        (302, r#"{"id":1}"#),
+        (303, ""),
+        (204, ""),
+        (200, "{}"),
+        (200, "null"),
+        (200, r#"{"id":null}"#),
+    ] {
+        upstream.set_script(Script::on_request(move |exchange| {
+            let others = [("Location", "/login"), ("Set-Cookie", "s=guest")];
+            exchange.respond(status, &[&CORS[..], &others].concat(), body.as_bytes());
+        }));
+
+        for request in [&request, &cancellation] {
+            let response = client.expect_usable(request);
+
+            response.expect(401, "caller-unknown", "not-executed");
+            assert!(response.has_header("www-authenticate"));
+            for (name, value) in CORS {
+                assert_eq!(response.headers(name), [value]);
+            }
+            for name in ["location", "set-cookie", "retry-after"] {
+                assert_eq!(response.header(name), None, "{name}");
+            }
+        }
+    }
+    assert_eq!(
+        upstream.last_request().header("accept"),
+        Some("application/json, application/*;q=0.1")
+    );
+    assert_eq!(upstream.executions_total(), 0);
+
+    // The warning repeats the cause of the first request.
+    proxy.wait_until("all causes are logged", || {
+        (proxy.log_count(REDIRECTED), proxy.log_count(BLANK)) == (4 + 1, 8)
+    });
+    assert_eq!(proxy.log_count("treating a caller as logged out"), 1);
+
+    upstream.set_script(api_with_users());
+    proxy.send(&request).expect(201, "", "executed");
+    assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
+fn only_a_redirect_means_logged_out_unless_the_id_is_in_json() {
+    let xml_types = "application/xml, text/xml, application/*;q=0.1";
+
+    for (identity, accept) in [("header:X-User", None), ("xml:/user/id", Some(xml_types))] {
+        let upstream = Upstream::start(respond(302, ""));
+        let proxy = forward_auth_proxy(&upstream, &format!("identity = '{identity}'")).start();
+        let send = || proxy.send(&Req::pay("k1"));
+
+        send().expect(401, "caller-unknown", "not-executed");
+        upstream.set_script(respond(200, ""));
+        send().expect(503, "identity-unavailable", "not-executed");
+
+        assert_eq!(upstream.last_request().header("accept"), accept);
+        assert_eq!((lookups(&upstream), upstream.requests().len()), (2, 2));
+    }
+}
+
+#[test]
 fn slow_lookup_times_out() {
     let (upstream, _latch) = Upstream::with_latch();
     let proxy = forward_auth_proxy(&upstream, JSON_ID)
@@ -176,39 +268,6 @@ fn slow_lookup_times_out() {
     proxy
         .send(&Req::pay("k1"))
         .expect(503, "identity-unavailable", "not-executed");
-}
-
-#[test]
-fn shadow_mode_recognizes_a_refreshed_token() {
-    let upstream = Upstream::start(api_with_users());
-    let proxy = forward_auth_proxy(&upstream, JSON_ID).route(PAY).start();
-    send_and_count(&proxy, &Req::pay("k1").auth("alice1"));
-    assert_eq!(
-        send_and_count(&proxy, &Req::pay("k1").auth("alice2")).1["would_replay"],
-        1
-    );
-    assert_eq!(
-        send_and_count(&proxy, &Req::pay("k1")).1["would_reject"]["caller-unknown"],
-        1
-    );
-    assert_eq!(upstream.executions("k1"), 3);
-}
-
-#[test]
-fn shadow_mode_does_not_call_a_failed_lookup_a_rejection() {
-    let upstream = Upstream::start(Script::on_request(|exchange| {
-        if exchange.request.method == "POST" {
-            exchange.pay();
-        } else {
-            exchange.respond(500, &[], b"");
-        }
-    }));
-    let proxy = forward_auth_proxy(&upstream, JSON_ID).route(PAY).start();
-
-    let (_, stats) = send_and_count(&proxy, &Req::pay("k1").auth("alice1"));
-
-    assert_eq!(stats["not_observed"], 1);
-    assert_eq!(upstream.executions("k1"), 1);
 }
 
 #[test]

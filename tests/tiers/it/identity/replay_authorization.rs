@@ -62,7 +62,7 @@ fn replay_requires_2xx_from_authorization_endpoint() {
         replay.expect(201, "", "replayed");
         assert_eq!(replay.text(), "{\"paid\":1}");
     }
-    for denied in [401, 403, 404, 302, 500, 503] {
+    for denied in [400, 401, 403, 404, 500, 503] {
         status.store(denied, SeqCst);
         let response = proxy.send(&Req::pay("k1"));
         assert_eq!(
@@ -88,6 +88,33 @@ fn replay_requires_2xx_from_authorization_endpoint() {
     assert_eq!(
         (auth_request_count(&upstream), upstream.executions("k1")),
         (9, 1)
+    );
+}
+
+#[test]
+fn redirect_is_never_passed_on() {
+    let upstream = Upstream::payments();
+    let proxy = proxy_builder(&upstream).start();
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+
+    for (redirect, status, problem_type) in [
+        (302, 401, "caller-unknown"),
+        (303, 401, "caller-unknown"),
+        (301, 502, "upstream-unreachable"),
+        (307, 502, "upstream-unreachable"),
+    ] {
+        upstream.set_script(Script::on_request(move |exchange| {
+            exchange.respond(redirect, &[("Location", "/login")], b"");
+        }));
+
+        let response = proxy.send(&Req::pay("k1"));
+
+        response.expect(status, problem_type, "not-executed");
+        assert_eq!(response.header("location"), None);
+    }
+    assert_eq!(
+        (auth_request_count(&upstream), upstream.executions("k1")),
+        (4, 1)
     );
 }
 

@@ -49,6 +49,17 @@ const TOOL_HEADERS: &[&str] = &[
     "x-vercel-proxy-signature-ts",
 ];
 
+/// Whole names of headers that describe the client and its page. An API may accept a session only
+/// together with them: Flask-Login binds it to `User-Agent`, and Laravel Sanctum needs `Origin` or
+/// `Referer`.
+const CLIENT_HEADERS: &[&str] = &[
+    "accept-language",
+    "origin",
+    "referer",
+    "user-agent",
+    "x-requested-with",
+];
+
 /// Only this many letters and digits at the end of a name are examined, which bounds the work for a
 /// very long name.
 const MAX_EXAMINED_LETTERS: usize = 64;
@@ -135,6 +146,12 @@ pub fn is_tool_header(name: &HeaderName) -> bool {
     TOOL_HEADERS.contains(&name.as_str())
 }
 
+/// Returns whether the header describes the client or its page, as `User-Agent` does. It is no
+/// credential, but the upstream may need it to accept one.
+pub fn is_client_header(name: &HeaderName) -> bool {
+    CLIENT_HEADERS.contains(&name.as_str())
+}
+
 /// Returns whether the header is a CSRF token, such as WordPress's `X-WP-Nonce`, without which the
 /// upstream may ignore a session cookie. Unlike `classify`, this searches the name with its
 /// punctuation.
@@ -217,6 +234,7 @@ mod tests {
             QUALIFIERS,
             PER_REQUEST_WORDS,
             TOOL_HEADERS,
+            CLIENT_HEADERS,
         ];
 
         for word in lists.concat() {

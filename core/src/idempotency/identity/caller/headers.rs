@@ -8,7 +8,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, header};
 
 use super::{
     credential::single_cookie,
-    header_names::{Kind, classify, is_credential_header},
+    header_names::{Kind, classify, is_client_header, is_credential_header},
 };
 use crate::idempotency::{
     message::request::{filter_headers, trim_ows},
@@ -33,10 +33,15 @@ impl Role {
         if rules.caller_headers.include.contains(name) {
             return Some(Self::Included);
         }
-        if let Some(auth) = &rules.forward_auth
-            && (*name == header::COOKIE || auth.headers.contains(name))
-        {
-            return Some(Self::Identifying);
+        if let Some(auth) = &rules.forward_auth {
+            // Some APIs choose the tenant by `Origin`, and the same user ID can belong to another
+            // user in another tenant.
+            if *name == header::ORIGIN {
+                return Some(Self::Recognized(Kind::Tenant));
+            }
+            if *name == header::COOKIE || auth.headers.contains(name) {
+                return Some(Self::Identifying);
+            }
         }
 
         classify(name).map(Self::Recognized)
@@ -145,11 +150,13 @@ pub fn credential_headers(policy: &Policy, headers: &HeaderMap) -> HeaderMap {
     // The name of the key's header may look like that of a credential, as `X-Key` does.
     let carries_key = |name: &HeaderName| policy.key.headers().any(|listed| listed == name);
 
-    // A proxy adds the host to every request, so it is no sign that the client has credentials.
+    // A proxy adds the host to every request, and a browser describes itself in every request, so
+    // neither is a sign that the client has credentials.
     let mut selected = filter_headers(headers, |name| {
         is_caller_header(&policy.scope, name)
             && !carries_key(name)
             && classify(name) != Some(Kind::Host)
+            && !is_client_header(name)
     });
 
     // `is_caller_header` has selected `Cookie`, with all of its cookies, if the route uses

@@ -1096,6 +1096,33 @@ fn opaque_credential_cannot_collide_with_jwt() {
     }
 }
 
+#[test]
+fn origin_changes_only_the_tag_and_only_with_forward_auth() {
+    let user = VerifiedIdentity {
+        upstream: Some(UpstreamIdentity::new("7")),
+        ..VerifiedIdentity::default()
+    };
+    let with = |rules: &ScopeRules, name: &'static str| {
+        identify_verified(rules, &[("authorization", "a"), (name, "b")], &user).unwrap()
+    };
+
+    let rules = forward_auth();
+    let plain = with(&rules, "accept");
+    assert_eq!(record_id(&with(&rules, "origin")), record_id(&plain));
+    assert_ne!(with(&rules, "origin").tag, plain.tag);
+    for name in [
+        "user-agent",
+        "referer",
+        "accept-language",
+        "x-requested-with",
+    ] {
+        assert_eq!(with(&rules, name), plain, "{name}");
+    }
+
+    let rules = default_rules();
+    assert_eq!(with(&rules, "origin"), with(&rules, "accept"));
+}
+
 // Record IDs
 
 #[test]
