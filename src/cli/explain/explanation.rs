@@ -652,6 +652,10 @@ fn rejection_reason(rejection: &Rejection, policy: &Policy) -> String {
         Rejection::CallerUnknown => {
             "the request has no credential listed in `scope`; add one with -H or --client-cert"
         }
+        Rejection::SplitCookie => {
+            "a cookie listed in `scope` is split into chunks, and identifies nobody; use \
+             forward-auth"
+        }
         Rejection::RequestInvalid(invalid) => match invalid {
             InvalidRequest::HopByHopAbuse => {
                 "the Connection header lists a header that must reach the upstream, or is too long"

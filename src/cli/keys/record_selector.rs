@@ -351,6 +351,9 @@ fn describe_caller_error(error: &CallerError, scope: &ScopeRules) -> String {
                 sources.join(", ")
             )
         }
+        CallerError::SplitCookie => {
+            "--caller has a cookie that is split into chunks, which identifies nobody".to_owned()
+        }
         CallerError::Unverified => {
             "--caller must include a Bearer token with the JWT claim that identifies the caller"
                 .to_owned()

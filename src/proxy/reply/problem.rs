@@ -193,6 +193,7 @@ impl Problem {
                 let detail = detail::caller_unknown(policy, headers);
                 Self::new(ProblemType::CallerUnknown, detail)
             }
+            Rejection::SplitCookie => Self::new(ProblemType::CallerUnknown, detail::SPLIT_COOKIE),
             Rejection::CallerUnverified(reason) => Self::unauthenticated(*reason),
             Rejection::IdentityUnavailable => {
                 let detail = detail::identity_unavailable(policy);
@@ -382,6 +383,7 @@ mod tests {
             Rejection::KeyMissing,
             Rejection::KeyInvalid(KeyError::Empty),
             Rejection::CallerUnknown,
+            Rejection::SplitCookie,
             Rejection::CallerUnverified(TokenRejection::Missing),
             Rejection::IdentityUnavailable,
             Rejection::CallerChanged,

@@ -63,6 +63,7 @@ impl RequestOutcome {
             Rejection::KeyMissing => Self::KeyMissing,
             Rejection::KeyInvalid(_)
             | Rejection::CallerUnknown
+            | Rejection::SplitCookie
             | Rejection::CallerUnverified(_)
             | Rejection::CancelUnsupported(_)
             | Rejection::RequestInvalid(_) => Self::Invalid,

@@ -204,6 +204,8 @@ pub enum CallerError {
     Unknown,
     /// A credential listed in `scope` is repeated, or is in the query and is too long or not UTF-8.
     AmbiguousCredential,
+    /// A cookie listed in `scope` only counts the cookies into which its value was split.
+    SplitCookie,
     /// `scope` lists `jwt:CLAIM`, but the request has no verified JWT that contains that claim.
     Unverified,
 }
@@ -217,7 +219,7 @@ impl Caller {
     /// §8.2.3).
     ///
     /// # Errors
-    /// Fails if the credentials listed in `scope` are missing, repeated or unverified.
+    /// Fails if the credentials listed in `scope` are missing, repeated, split or unverified.
     pub fn identify(
         rules: &ScopeRules,
         headers: &HeaderMap,

@@ -21,6 +21,9 @@ pub enum Rejection {
     /// The request has none of the credentials listed in `scope`, and the route does not accept it
     /// as anonymous.
     CallerUnknown,
+    /// A cookie listed in `scope` has been split into several, and its own value identifies nobody.
+    #[strum(serialize = "caller-unknown")]
+    SplitCookie,
     /// The route requires a verified JWT, and the request has no acceptable one.
     #[strum(serialize = "caller-unknown")]
     CallerUnverified(TokenRejection),
@@ -89,6 +92,7 @@ impl From<CallerError> for Rejection {
             CallerError::AmbiguousCredential => {
                 Self::RequestInvalid(InvalidRequest::AmbiguousCredential)
             }
+            CallerError::SplitCookie => Self::SplitCookie,
             CallerError::Unverified => Self::CallerUnverified(TokenRejection::MissingClaim),
         }
     }

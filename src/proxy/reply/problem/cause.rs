@@ -29,6 +29,7 @@ pub(super) fn rejection(
         Rejection::KeyMissing => key_missing(policy, headers),
         Rejection::KeyInvalid(error) => key_invalid(*error),
         Rejection::CallerUnknown => "the request has no credential that `scope` lists",
+        Rejection::SplitCookie => "a cookie that `scope` lists is split into chunks",
         Rejection::CallerUnverified(reason) => detail::invalid_token(*reason),
         Rejection::IdentityUnavailable => {
             match (&policy.scope.forward_auth, policy.scope.requires_jwt()) {

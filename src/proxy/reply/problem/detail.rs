@@ -26,6 +26,9 @@ const ANONYMOUS_WITH_COOKIE: &str = "An anonymous request with an idempotency ke
      cookies, because one could be a user's session. This request was not executed; resend it \
      without cookies, and with the same key.";
 
+pub(super) const SPLIT_COOKIE: &str = "The cookie that should identify the caller has been split \
+     into chunks, and its own value is the same for many users. This request was not executed.";
+
 pub(super) const LOGGED_OUT: &str = "The upstream server reports that the caller is not logged \
      in. This request was not executed, but an earlier one may have been. Log in and retry with \
      the same idempotency key.";

@@ -301,3 +301,32 @@ fn global_key_is_not_executed_again_when_a_listed_cookie_appears() {
         .expect(409, "caller-changed", "mismatch");
     assert_eq!(upstream.executions_total(), 1);
 }
+
+#[test]
+fn cookie_that_is_split_into_chunks_is_refused_whatever_else_the_scope_lists() {
+    for settings in [
+        "scope = ['cookie:auth']",
+        "scope = ['cookie:auth']\nanonymous = 'share'",
+        "scope = ['cookie:auth', 'header:Authorization']",
+        "scope = ['cookie:auth', 'forward-auth']\n\
+         forward_auth = { request = 'GET /me', identity = 'json:/id' }",
+    ] {
+        let upstream = Upstream::start(super::api_with_users());
+        let proxy = Proxy::builder(&upstream)
+            .route(&format!("name = 'pay'\npath = '/pay'\n{settings}"))
+            .start();
+        let send = |cookies: &str| proxy.send(&Req::pay("k1").header("Cookie", cookies));
+
+        for cookies in [
+            "auth=chunks-2; authC1=alice; authC2=1",
+            "auth=chunks:2; authC1=bob; authC2=2",
+        ] {
+            send(cookies).expect(400, "caller-unknown", "not-executed");
+        }
+        proxy.wait_log_text("a cookie that `scope` lists is split into chunks");
+        assert_eq!(upstream.executions_total(), 0);
+
+        send("auth=alice; other=chunks-2").expect(201, "", "executed");
+        assert_eq!(upstream.executions_total(), 1);
+    }
+}

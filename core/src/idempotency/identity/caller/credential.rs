@@ -146,6 +146,10 @@ fn read_credential<'a>(
         }
         ScopeSource::Cookie(name) => {
             let value = single_cookie(headers, name)?;
+            // If it counted as absent, all users of one API key could become one caller.
+            if value.is_some_and(is_chunk_count) {
+                return Err(CallerError::SplitCookie);
+            }
             Ok(value.map(Cow::Borrowed).and_then(Credential::from_text))
         }
         ScopeSource::Query(name) => {
@@ -181,6 +185,18 @@ fn header_credential<'a>(
 /// other single word may be an API key.
 fn is_lone_scheme(value: &[u8]) -> bool {
     value.eq_ignore_ascii_case(b"bearer") || value.eq_ignore_ascii_case(b"basic")
+}
+
+/// Detects `chunks-N` and `chunks:N`, also if quoted or percent-encoded. ASP.NET gives this value
+/// to a cookie that it has split into N others, so it is the same for many users.
+fn is_chunk_count(cookie: &[u8]) -> bool {
+    const PREFIXES: [&[u8]; 4] = [b"chunks-", b"chunks:", b"chunks%3A", b"chunks%3a"];
+
+    let ([b'"', value @ .., b'"'] | value) = trim_ows(cookie);
+    PREFIXES
+        .iter()
+        .filter_map(|prefix| value.strip_prefix(*prefix))
+        .any(|count| !count.is_empty() && count.iter().all(u8::is_ascii_digit))
 }
 
 /// Returns the request's Bearer token, or `None` if `Authorization` is absent, has another scheme

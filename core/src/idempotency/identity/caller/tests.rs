@@ -1097,6 +1097,31 @@ fn opaque_credential_cannot_collide_with_jwt() {
 }
 
 #[test]
+fn cookie_that_only_counts_its_chunks_identifies_nobody() {
+    let rules = rules([cookie("s")]);
+    let error = |value: &str| identify(&rules, &[("cookie", &format!("s={value}"))]).err();
+
+    for value in [
+        "chunks-2",
+        "chunks:12",
+        "chunks%3A2",
+        "chunks%3a2",
+        " \"chunks:2\"",
+    ] {
+        assert_eq!(error(value), Some(CallerError::SplitCookie), "{value}");
+    }
+    for value in [
+        "chunks-",
+        "chunks-2f",
+        "chunks2",
+        "xchunks-2",
+        "a; other=chunks-2",
+    ] {
+        assert_eq!(error(value), None, "{value}");
+    }
+}
+
+#[test]
 fn origin_changes_only_the_tag_and_only_with_forward_auth() {
     let user = VerifiedIdentity {
         upstream: Some(UpstreamIdentity::new("7")),
