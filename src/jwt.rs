@@ -15,7 +15,7 @@ use self::refresh::KeyCache;
 pub(crate) use self::{
     key_set::KeySet,
     refresh::{FETCH_TIMEOUT, NO_KEYS},
-    verify::{ClaimRules, Secret, TokenError, unverified_claims, verify},
+    verify::{ClaimRules, Secret, TokenError, unverified_claims, unverified_jwks_claims, verify},
 };
 use crate::tls;
 

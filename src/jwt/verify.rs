@@ -32,11 +32,11 @@ impl Secret {
         token: &[u8],
         rules: &ClaimRules,
     ) -> Result<VerifiedToken, TokenError> {
-        let header = parse_header(token, is_hmac)?;
+        let header = parse_header(token, uses_secret)?;
 
         let key = DecodingKey::from_secret(self.0.as_bytes())?;
         let decoded = jsonwebtoken::decode::<Claims>(token, &key, &rules.validation(header.alg))?;
-        decoded.claims.into_identity(header.alg)
+        decoded.claims.into_identity()
     }
 }
 
@@ -186,7 +186,7 @@ impl<'de> Visitor<'de> for Claims {
 
 impl Claims {
     /// Returns the issuer and the claims that can identify a caller.
-    fn into_identity(self, algorithm: Algorithm) -> Result<VerifiedToken, TokenError> {
+    fn into_identity(self) -> Result<VerifiedToken, TokenError> {
         let issuer = match self.0.get("iss") {
             None => String::new(),
             Some(Value::String(issuer)) => issuer.clone(),
@@ -199,11 +199,7 @@ impl Claims {
             .into_iter()
             .filter_map(|(name, value)| Some((name, identifying_value(value)?)))
             .collect();
-        Ok(VerifiedToken {
-            issuer,
-            claims,
-            is_hmac: is_hmac(algorithm),
-        })
+        Ok(VerifiedToken { issuer, claims })
     }
 }
 
@@ -252,7 +248,7 @@ pub(crate) fn verify(
     for key in candidates {
         let decoded = jsonwebtoken::decode::<Claims>(token, &key.public_key, &validation);
         match decoded.map_err(TokenError::from) {
-            Ok(decoded) => return decoded.claims.into_identity(header.alg),
+            Ok(decoded) => return decoded.claims.into_identity(),
             // Another candidate may have signed the token.
             Err(TokenError::InvalidSignature) => {}
             Err(error) => return Err(error),
@@ -265,7 +261,7 @@ pub(crate) fn verify(
     }
 }
 
-fn is_hmac(algorithm: Algorithm) -> bool {
+fn uses_secret(algorithm: Algorithm) -> bool {
     algorithm.family() == AlgorithmFamily::Hmac
 }
 
@@ -297,9 +293,15 @@ fn parse_header(token: &[u8], is_accepted: fn(Algorithm) -> bool) -> Result<Head
 /// # Errors
 /// Fails if the token cannot be parsed.
 pub(crate) fn unverified_claims(token: &[u8]) -> Result<VerifiedToken, TokenError> {
-    let header = parse_header(token, |alg| is_hmac(alg) || uses_public_key(alg))?;
+    parse_header(token, |alg| uses_secret(alg) || uses_public_key(alg))?;
     let claims: Claims = jsonwebtoken::dangerous::insecure_decode_claims(token)?;
-    claims.into_identity(header.alg)
+    claims.into_identity()
+}
+
+/// Like [`unverified_claims`], but also fails if no key of a JWKS could have signed the token.
+pub(crate) fn unverified_jwks_claims(token: &[u8]) -> Result<VerifiedToken, TokenError> {
+    parse_header(token, uses_public_key)?;
+    unverified_claims(token)
 }
 
 #[cfg(test)]

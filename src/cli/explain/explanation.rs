@@ -28,7 +28,7 @@ use crate::{
     app::{ListenAddress, rejection_status},
     cli::{derive_id, output::pluralize},
     config::{Settings, format_duration, format_size},
-    jwt::{self, JwksSource, KeySet, TokenError, Trust},
+    jwt::{self, JwksSource, KeySet, Trust},
 };
 
 const SHADOW_NOTE: &str = "forwarded unchanged and counted; the result in enforce mode would be:";
@@ -516,10 +516,7 @@ fn authenticate(
             (claims, "the token is verified")
         }
         Trust::Jwks(JwksSource::Url(_)) => {
-            let claims = match jwt::unverified_claims(token) {
-                Ok(claims) if claims.is_hmac => Err(TokenError::UnsupportedAlgorithm),
-                decoded => decoded,
-            };
+            let claims = jwt::unverified_jwks_claims(token);
             let note =
                 "the token was NOT verified: `explain` does not fetch keys from a jwt.jwks URL";
             (claims, note)

@@ -93,12 +93,9 @@ fn parse_jwt_claim(name: &str) -> Result<ScopeSource, ParseError> {
             let message = format!("`{name}` cannot identify a caller: it changes with every token");
             Err(ParseError::new(message).hint("use a stable claim such as `jwt:sub`"))
         }
-        "iss" | "aud" => {
-            let message =
-                format!("`{name}` cannot identify a caller: it is the same for all callers");
-            let hint = "use a per-caller claim such as `jwt:sub`; the issuer is always included \
-                        automatically";
-            Err(ParseError::new(message).hint(hint))
+        "aud" => {
+            let message = "`aud` cannot identify a caller: it is the same for all callers";
+            Err(ParseError::new(message).hint("use a per-caller claim such as `jwt:sub`"))
         }
         _ => Ok(ScopeSource::Jwt(name.to_owned())),
     }
@@ -150,7 +147,7 @@ mod tests {
             "header:cookie",
             "jwt:",
             "jwt:exp",
-            "jwt:iss",
+            "jwt:aud",
             "client-cert:",
             "client-cert:CN",
             "trusted-header:",

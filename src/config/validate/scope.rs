@@ -32,6 +32,7 @@ fn find_in_scope(
 /// other entries and `[server]`.
 pub(super) fn check_sources(rules: &Rules, file: &ConfigFile, sink: &mut Sink) {
     check_jwt_scope(rules, sink);
+    check_issuer_scope(rules, sink);
     check_trusted_header_scope(rules, file, sink);
     check_client_cert_scope(rules, file, sink);
 }
@@ -47,6 +48,28 @@ fn check_jwt_scope(rules: &Rules, sink: &mut Sink) {
                        token would count as a different credential";
         let hint =
             "remove `header:Authorization`; `jwt:CLAIM` already verifies the token in that header";
+        sink.error(entry.span.clone(), message).hint(hint);
+    }
+}
+
+fn check_issuer_scope(rules: &Rules, sink: &mut Sink) {
+    let is_issuer =
+        |source: &ScopeSource| matches!(source, ScopeSource::Jwt(name) if name == "iss");
+    let is_other_claim =
+        |source: &ScopeSource| matches!(source, ScopeSource::Jwt(name) if name != "iss");
+
+    let Some(entry) = find_in_scope(rules, is_issuer) else {
+        return;
+    };
+
+    if find_in_scope(rules, is_other_claim).is_some() {
+        let message = "with `jwt:iss`, a retry whose token has another issuer executes again";
+        let hint = "keep it only if tenants differ by the path of their issuer, and a user's \
+                    issuer never changes";
+        sink.warning(entry.span.clone(), message).hint(hint);
+    } else {
+        let message = "`iss` alone cannot identify a caller: it is the same for all callers";
+        let hint = "add a per-caller claim such as `jwt:sub`";
         sink.error(entry.span.clone(), message).hint(hint);
     }
 }

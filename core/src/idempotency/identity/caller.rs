@@ -137,8 +137,7 @@ impl CallerDigests {
                 match &claims.issuer {
                     Issuer::Text(issuer) => {
                         self.id.part(b"jwt");
-                        self.id
-                            .part(stable_issuer(issuer, claims.is_hmac).as_bytes());
+                        self.id.part(stable_issuer(issuer).as_bytes());
                     }
                     Issuer::Other(json) => {
                         self.id.part(b"jwt of an issuer in JSON");
@@ -170,8 +169,7 @@ impl CallerDigests {
                 self.add_to_both(b"verified jwt");
 
                 // The path of an issuer may name a tenant, so a replay needs all of it.
-                self.id
-                    .part(stable_issuer(&token.issuer, token.is_hmac).as_bytes());
+                self.id.part(stable_issuer(&token.issuer).as_bytes());
                 self.tag.part(token.issuer.as_bytes());
 
                 self.add_to_both(value.kind().as_bytes());

@@ -2,10 +2,10 @@
 
 use serde_json::{Value, json};
 
-use super::show_record;
+use super::{jwt_proxy, show_record};
 use crate::support::{
     client::Req,
-    jwt::{AUDIENCE, ISSUER, Signer, claims, claims_with, hmac_token, now},
+    jwt::{AUDIENCE, ISSUER, Signer, claims, claims_with, hmac_token, jwks, now},
     proxy::{CliOutput, Proxy, ProxyBuilder, run_cli_in},
     shadow::{PAY, send_and_count},
     upstream::Upstream,
@@ -215,4 +215,62 @@ fn token_from_another_endpoint_of_the_issuer_does_not_execute_again() {
         }
         assert_eq!(upstream.executions_total(), 4);
     }
+}
+
+#[test]
+fn issuer_that_changes_its_algorithm_does_not_execute_again() {
+    let signer = Signer::es256("k");
+    let claims = claims_with("alice", "iss", json!("https://shop.example/auth/v1"));
+    let with_hs256 = Req::pay("k1").auth(&token(&claims, SECRET));
+    let with_es256 = Req::pay("k1").auth(&signer.token(&claims));
+
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).start();
+    proxy.send(&with_hs256).expect(201, "", "executed");
+    proxy
+        .send(&with_es256)
+        .expect(409, "caller-changed", "mismatch");
+    assert_eq!(upstream.executions_total(), 1);
+
+    let upstream = Upstream::payments();
+    let proxy = with_secret(&upstream, SECRET).start();
+    proxy.send(&with_hs256).expect(201, "", "executed");
+    std::fs::write(proxy.config.dir().join("jwks.json"), jwks(&[&signer])).unwrap();
+    let with_keys = proxy
+        .config
+        .toml()
+        .replace(&format!("secret = '{SECRET}'"), "jwks = 'file:jwks.json'");
+    let reloaded = proxy.reload_command(&with_keys, &[]);
+    assert_eq!(reloaded.code, 0, "{reloaded:?}");
+    proxy.send(&with_es256).expect(201, "", "replayed");
+    assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
+fn issuer_in_the_scope_separates_tenants_that_differ_only_by_its_path() {
+    const WARNING: &str = "another issuer executes again";
+
+    let signer = Signer::es256("k");
+    let [of_a, of_b] = ["a", "b"].map(|tenant| {
+        let issuer = format!("https://idp.test/realms/{tenant}");
+        Req::pay("order-1").auth(&signer.token(&claims_with("7", "iss", json!(issuer))))
+    });
+    let upstream = Upstream::payments();
+    let any_issuer = || jwt_proxy(&upstream, &jwks(&[&signer])).set("jwt", "issuer = ''");
+
+    let proxy = any_issuer().start();
+    proxy.send(&of_a).expect(201, "", "executed");
+    proxy.send(&of_b).expect(409, "caller-changed", "mismatch");
+    assert_eq!(upstream.executions_total(), 1);
+
+    let config = any_issuer().defaults("scope = ['jwt:sub', 'jwt:iss']");
+    let checked = run(&config, &["check"]);
+    assert!(checked.stderr.contains(WARNING), "{checked:?}");
+
+    let proxy = config.start();
+    for status in ["executed", "replayed"] {
+        proxy.send(&of_a).expect(201, "", status);
+        proxy.send(&of_b).expect(201, "", status);
+    }
+    assert_eq!(upstream.executions_total(), 1 + 2);
 }

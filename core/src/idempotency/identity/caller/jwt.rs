@@ -24,7 +24,6 @@ pub(super) struct UnverifiedJwt {
     /// The `sub` claim, or a substitute made from claims such as `user_id`. Empty if the token has
     /// neither.
     pub(super) subject: String,
-    pub(super) is_hmac: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -51,13 +50,11 @@ impl Issuer {
 
 /// Returns the part of `issuer` that enters the record ID.
 ///
-/// An API that signs its own tokens with an HMAC may name the endpoint that issued each one, such
-/// as `https://shop.example/login` and then `https://shop.example/refresh`. Only the scheme and
-/// authority of such a URL count. Any other issuer counts in full, because it may name a tenant or
-/// the caller.
-pub(super) fn stable_issuer(issuer: &str, is_hmac: bool) -> &str {
-    if is_hmac
-        && let Some((scheme, rest)) = issuer.split_once("://")
+/// An API may name the endpoint that issued each token, such as `https://shop.example/login` and
+/// then `https://shop.example/refresh`. Only the scheme and authority of such a URL count. Any
+/// other issuer counts in full, because it may name a tenant or the caller.
+pub(super) fn stable_issuer(issuer: &str) -> &str {
+    if let Some((scheme, rest)) = issuer.split_once("://")
         && (scheme.eq_ignore_ascii_case("http") || scheme.eq_ignore_ascii_case("https"))
         && let Some(authority_length) = rest.find(['/', '?'])
     {
@@ -83,7 +80,7 @@ pub(super) fn parse_unverified(credential: &[u8]) -> Option<UnverifiedJwt> {
         return None;
     }
 
-    let is_hmac = names_hmac(without_scheme(scheme_and_header)?)?;
+    decode_object::<AnyObject>(without_scheme(scheme_and_header)?)?;
     let claims = decode_object::<Claims>(payload)?;
 
     let subject = if let Value::String(subject) = claims.sub
@@ -100,17 +97,7 @@ pub(super) fn parse_unverified(credential: &[u8]) -> Option<UnverifiedJwt> {
     Some(UnverifiedJwt {
         issuer: Issuer::from_claim(claims.iss),
         subject,
-        is_hmac,
     })
-}
-
-/// Returns whether the `alg` of an encoded header is an HMAC (RFC 7518 §3.2), or `None` if the
-/// header is not a JSON object.
-fn names_hmac(header: &[u8]) -> Option<bool> {
-    match decode_object(header) {
-        Some(Header { alg }) => Some(matches!(alg.as_str(), "HS256" | "HS384" | "HS512")),
-        None => decode_object(header).map(|AnyObject {}| false),
-    }
 }
 
 /// Returns what precedes the first dot, without padding, and what follows it.
@@ -145,11 +132,6 @@ pub(super) fn strip_bearer(authorization: &[u8]) -> Option<&[u8]> {
         return None;
     }
     Some(rest.trim_ascii_start())
-}
-
-#[derive(Deserialize)]
-struct Header {
-    alg: String,
 }
 
 #[derive(Deserialize)]

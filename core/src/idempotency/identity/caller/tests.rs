@@ -141,7 +141,6 @@ fn verified(issuer: &str, claims: &[(&str, ClaimValue)]) -> VerifiedIdentity {
         token: Some(VerifiedToken {
             issuer: issuer.to_owned(),
             claims,
-            is_hmac: false,
         }),
         ..VerifiedIdentity::default()
     }
@@ -1013,7 +1012,6 @@ fn unusual_but_well_formed_jwt_is_parsed() {
         let expected = UnverifiedJwt {
             issuer: Issuer::Text("i".to_owned()),
             subject: "7".to_owned(),
-            is_hmac: false,
         };
         assert_eq!(
             jwt::parse_unverified(value.as_bytes()),
@@ -1032,35 +1030,29 @@ fn only_an_http_issuer_loses_its_path_and_query() {
         ("spiffe://shop.test/alice", "spiffe://shop.test/alice"),
         ("consumers/alice", "consumers/alice"),
     ] {
-        assert_eq!(jwt::stable_issuer(issuer, true), stable);
+        assert_eq!(jwt::stable_issuer(issuer), stable);
     }
 }
 
 #[test]
-fn path_of_an_issuer_changes_the_record_id_unless_the_token_has_an_hmac() {
+fn path_of_an_issuer_changes_only_the_tag_unless_the_scope_lists_the_issuer() {
     let issuers = ["https://shop.test/login", "https://shop.test/refresh"];
+    let verified_by = |rules: ScopeRules| {
+        issuers.map(|issuer| {
+            let claims = [("sub", text_claim("7")), ("iss", text_claim(issuer))];
+            identify_verified(&rules, &[], &verified(issuer, &claims)).unwrap()
+        })
+    };
+    let unverified =
+        issuers.map(|issuer| bearer_caller(&format!(r#"{{"iss":"{issuer}","sub":"7"}}"#)));
 
-    for (alg, is_hmac) in [
-        ("HS256", true),
-        ("HS384", true),
-        ("HS512", true),
-        ("RS256", false),
-    ] {
-        let unverified = issuers.map(|issuer| {
-            let payload = format!(r#"{{"iss":"{issuer}","sub":"7"}}"#);
-            authorized(&token(&format!(r#"{{"alg":"{alg}"}}"#), &payload, "s"))
-        });
-        let verified = issuers.map(|issuer| {
-            let mut identity = verified(issuer, &[("sub", text_claim("7"))]);
-            identity.token.as_mut().unwrap().is_hmac = is_hmac;
-            identify_verified(&rules([claim("sub")]), &[], &identity).unwrap()
-        });
-
-        for [first, renewed] in [unverified, verified] {
-            assert_eq!(record_id(&first) == record_id(&renewed), is_hmac, "{alg}");
-            assert_ne!(first.tag, renewed.tag, "{alg}");
-        }
+    for [first, renewed] in [unverified, verified_by(rules([claim("sub")]))] {
+        assert_eq!(record_id(&first), record_id(&renewed));
+        assert_ne!(first.tag, renewed.tag);
     }
+
+    let [first, other] = verified_by(rules([claim("sub"), claim("iss")]));
+    assert_ne!(record_id(&first), record_id(&other));
 }
 
 #[test]

@@ -51,8 +51,6 @@ pub struct VerifiedToken {
     pub issuer: String,
     /// The names and values of the claims that can identify a caller.
     pub claims: Vec<(String, ClaimValue)>,
-    /// Whether the token is signed with a shared secret (RFC 7518 §3.2).
-    pub is_hmac: bool,
 }
 
 /// The value of a JWT claim that can identify a caller. `7` and `"7"` are different callers.
