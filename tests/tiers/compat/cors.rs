@@ -5,7 +5,10 @@ use serde_json::json;
 use crate::{
     clients::{Client, web_page},
     shop::{Shop, post},
-    support::proxy::Proxy,
+    support::{
+        jwt::{hmac_token, now},
+        proxy::Proxy,
+    },
 };
 
 #[test]
@@ -71,4 +74,51 @@ fn scripts_on_listed_origins_read_errors_and_replays() {
         "502 upstream-unreachable not-executed Retry-After"
     );
     assert_eq!(shop.executions(), 3);
+}
+
+#[test]
+fn script_reads_the_401_of_a_lookup_without_the_cors_section() {
+    const SIGNING_KEY: &str = "signs-the-tokens-of-this-test-only";
+
+    let settings = format!(
+        "CORS_ALLOW_HEADERS = ['authorization', 'content-type', 'idempotency-key']\n\
+         SIMPLE_JWT = {{'SIGNING_KEY': '{SIGNING_KEY}'}}"
+    );
+    let shop = Shop::with_variables(vec![("SHOP_SETTINGS", settings)]);
+    let (browser, page) = (Client::node("fetch"), web_page());
+
+    let start = |path: &str| {
+        shop.proxy()
+            .defaults("scope = ['forward-auth']")
+            .defaults(&format!(
+                "forward_auth = {{ request = 'GET {path}', identity = 'json:/id' }}"
+            ))
+            .start()
+    };
+    let fetch = |proxy: &Proxy, expiry: u64| {
+        let claims = json!({ "token_type": "access", "user_id": "1", "jti": "a", "exp": expiry });
+        browser.pay(&json!({
+            "url": format!("http://{}", proxy.address().tcp()),
+            "origin": page.url(),
+            "token": hmac_token(&json!({ "alg": "HS256" }), &claims, SIGNING_KEY.as_bytes()),
+            "key": "k1",
+            "amount": 1,
+            "credentials": "include",
+        }))
+    };
+    let (expired, valid) = (now() - 600, now() + 600);
+
+    let proxy = start("/me");
+    assert_eq!(fetch(&proxy, expired), "401 token_not_valid not-executed");
+    assert_eq!(shop.executions(), 0);
+    assert_eq!(fetch(&proxy, valid), "201 pay_1 executed");
+    assert_eq!(fetch(&proxy, expired), "401 token_not_valid not-executed");
+    assert_eq!(fetch(&proxy, valid + 1), "201 pay_1 replayed");
+
+    let redirecting = start("/me/logged-out");
+    assert_eq!(
+        fetch(&redirecting, expired),
+        "401 caller-unknown not-executed"
+    );
+    assert_eq!(shop.executions(), 1);
 }

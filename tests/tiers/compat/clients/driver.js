@@ -74,9 +74,9 @@ async function singleFetch({ url, token, key, amount, credentials }) {
   const body = JSON.stringify({ amount });
   try {
     const response = await fetch(`${url}/payments`, { method: "POST", headers, body, credentials });
-    const { id, error } = await response.json();
+    const { id, code, error } = await response.json();
     const retryAfter = response.headers.has("Retry-After") ? " Retry-After" : "";
-    return `${response.status} ${id ?? error.code} ${response.headers.get("Idempotency-Status")}${retryAfter}`;
+    return `${response.status} ${id ?? code ?? error.code} ${response.headers.get("Idempotency-Status")}${retryAfter}`;
   } catch (error) {
     return error.name;
   }

@@ -3,6 +3,7 @@
 import secrets
 
 from django.http import HttpResponse, JsonResponse
+from django.shortcuts import redirect
 from django.urls import path
 from rest_framework.authtoken.models import Token
 from rest_framework.decorators import api_view
@@ -20,6 +21,10 @@ def payments(request):
 @api_view(["GET"])
 def me(request):
     return Response({"id": request.user.id})
+
+
+def login_redirect(request):
+    return redirect("/login")
 
 
 @api_view(["POST"])
@@ -54,6 +59,7 @@ def digest_payments(request):
 urlpatterns = [
     path("payments", payments),
     path("me", me),
+    path("me/logged-out", login_redirect),
     path("token", TokenObtainPairView.as_view()),
     path("token/refresh", TokenRefreshView.as_view()),
     path("token/opaque", rotate_opaque_token),
