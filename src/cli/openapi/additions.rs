@@ -117,6 +117,8 @@ pub(super) fn error_descriptions(policy: &Policy) -> BTreeMap<u16, String> {
         "This request was not executed; retry with the same key after Retry-After.";
     const TIMEOUT: &str = "The API did not respond in time, and may still execute the request. \
                            Retry with the same key.";
+    const UNAUTHENTICATED: &str = "The caller is not logged in (caller-unknown). This request was \
+                                   not executed; log in and retry with the same key.";
     const REUSED: &str = "The key was used for a different request (key-reused).";
 
     let mut descriptions = BTreeMap::<u16, String>::new();
@@ -134,6 +136,11 @@ pub(super) fn error_descriptions(policy: &Policy) -> BTreeMap<u16, String> {
     add(504, TIMEOUT);
     add(policy.conflict_status.as_u16(), &describe_conflict(policy));
     add(policy.mismatch_status.as_u16(), REUSED);
+
+    let scope = &policy.scope;
+    if scope.forward_auth.is_some() || scope.requires_jwt() || policy.replay.authorize.is_some() {
+        add(401, UNAUTHENTICATED);
+    }
 
     if cancel::check_route(policy).is_ok() {
         add(

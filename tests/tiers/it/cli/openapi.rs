@@ -508,7 +508,7 @@ fn existing_responses_gain_the_problem_type_and_status_header() {
 }
 
 #[test]
-fn cancellation_is_documented_on_routes_that_allow_it() {
+fn cancellation_and_401_are_documented_on_routes_that_verify_the_caller() {
     let config = "[upstream]\nurl = 'http://127.0.0.1:9000'\n\
         [[route]]\nname = 'verified'\npath = '/verified'\nscope = ['forward-auth']\n\
         forward_auth = { request = 'GET /me', identity = 'json:/id' }\n";
@@ -525,6 +525,7 @@ fn cancellation_is_documented_on_routes_that_allow_it() {
     let verified = &paths["/verified"]["post"];
     assert_eq!(verified["parameters"][1]["name"], "Idempotency-Cancel");
     assert!(verified["responses"]["410"]["content"].is_object());
+    assert!(verified["responses"]["401"]["content"].is_object());
     assert!(
         verified["responses"]["400"]
             .to_string()
@@ -532,7 +533,7 @@ fn cancellation_is_documented_on_routes_that_allow_it() {
     );
 
     let other = paths["/other"].to_string();
-    assert!(other.contains("Idempotency-Key"));
+    assert!(other.contains("Idempotency-Key") && !other.contains("401"));
     assert!(!other.to_lowercase().contains("cancel"), "{other}");
 
     let (again, _) = Workspace::new(config, "a.json", &output).run("a.json", &[]);
