@@ -234,7 +234,7 @@ pub(in crate::config) struct ForwardAuth {
     /// Credential headers that the request verifies, besides `Authorization` and `Cookie`. They are
     /// sent with it. They may change between attempts.
     pub(in crate::config) headers: List<HeaderName>,
-    /// Time for which an ID is reused for identical credentials. `0s` disables the cache.
+    /// Time for which an ID is reused for identical lookups. `0s` disables the cache.
     #[schemars(extend("default" = "5s"))]
     pub(in crate::config) cache_ttl: Located<BoundedDuration<0>>,
 }
@@ -319,8 +319,8 @@ pub(in crate::config) struct Replay {
     /// Headers to keep in replays, even if they are omitted by default, like `Set-Cookie`.
     pub(in crate::config) keep_headers: List<HeaderName>,
     /// Request to send upstream with the caller's credentials before each replay, such as
-    /// `GET /me`. If the response is not 2xx, the client gets it instead of the replay. An empty
-    /// value disables the check.
+    /// `GET /me`. Only a 2xx allows the replay. The client gets a 4xx or 5xx instead, but never a
+    /// redirect. An empty value disables the check.
     pub(in crate::config) authorize: Located<Option<AuthorizeRequest>>,
     /// JSON field that may differ in a retry, such as `json:/id` for JSON-RPC. oncegate copies it
     /// from the retry into the replay. An empty value disables this.
