@@ -15,6 +15,7 @@ mod info;
 mod inspect;
 mod monitor;
 mod partition;
+mod persistence;
 mod preflight;
 mod record;
 mod router;

@@ -13,6 +13,7 @@ use self::acl::{RequiredFor, setuser_hint};
 pub(super) use self::settings::{check_primary_info, check_replica_info, eviction_policy};
 use super::{
     conn::{NodeConnections, connect::ConnectOptions, errors},
+    persistence,
     setting_warning::SettingWarning,
 };
 use crate::{
@@ -28,7 +29,9 @@ pub(super) async fn check_server(
     let reply = cmd("INFO").query_async::<String>(&mut connection).await;
     let info = reply.map_err(|error| classify_error(&error, options))?;
 
-    check_primary_info(&info, options)
+    let mut warnings = check_primary_info(&info, options)?;
+    warnings.extend(persistence::warning(&info));
+    Ok(warnings)
 }
 
 /// Runs the commands that requests need, to find missing permissions before a request does. It also

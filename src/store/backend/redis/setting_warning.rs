@@ -4,7 +4,8 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum SettingWarning {
     #[error(
-        "a Redis restart can lose all records, and retries would execute again: set appendonly yes"
+        "a Redis restart can lose all records, and retries would execute again: set appendonly yes \
+         and appendfsync always"
     )]
     NotDurable,
     /// The eviction policy is not known to be `noeviction`, and `store.allow_eviction` permits it.

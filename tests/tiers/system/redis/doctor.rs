@@ -140,6 +140,26 @@ fn unsafe_settings_are_reported_by_name() {
     assert!(!secret.stdout.contains("pw@"), "{secret:?}");
 }
 
+#[test]
+fn missing_append_only_file_gets_one_warning() {
+    let upstream = Upstream::payments();
+    let redis = RedisServer::start_with(&["--appendonly", "no"]);
+    let config = Proxy::builder(&upstream).store(&redis.url());
+
+    let (code, rows) = write_config_and_run_doctor(&config);
+
+    let advice: Vec<_> = rows
+        .iter()
+        .filter(|row| row.to_string().contains("appendonly"))
+        .map(|row| &row["check"])
+        .collect();
+    assert_eq!(advice, ["store persistence"], "{rows:?}");
+    assert_eq!(
+        (code, check_status(&rows, "store persistence")),
+        (0, "warn")
+    );
+}
+
 /// Returns the commands granted with `+command` in an `ACL SETUSER` line.
 fn allowed_commands(line: &str) -> BTreeSet<String> {
     line.split(' ')
@@ -224,7 +244,7 @@ fn documented_acl_matches_the_commands_sent() {
     let (code, rows) = write_config_and_run_doctor(&Proxy::builder(&upstream).store(&url));
     assert_eq!(code, 0, "{rows:?}");
     assert_eq!(check_status(&rows, "store permissions"), "ok");
-    // This user may not read `appendfsync`, which `doctor` tolerates.
+    assert_eq!(check_status(&rows, "store persistence"), "warn");
     assert!(
         row(&rows, "store persistence").contains("this user cannot read appendfsync"),
         "{rows:?}"

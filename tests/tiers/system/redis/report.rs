@@ -42,7 +42,10 @@ fn missing_append_only_file_is_a_note_until_it_is_turned_on() {
         .start();
 
     let risks = report::durability_risks(&proxy);
-    assert!(risks.ends_with("set appendonly yes"), "{risks}");
+    assert!(
+        risks.ends_with("set appendonly yes and appendfsync always"),
+        "{risks}"
+    );
     proxy.wait_log_text(&risks);
     proxy.expect_no_problem();
 

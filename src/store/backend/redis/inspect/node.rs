@@ -17,6 +17,7 @@ use crate::store::{
             },
             info::{info_field, info_number},
             monitor::capacity::{SUSPEND_PERCENT, makes_room, memory_usage},
+            persistence,
             preflight::{self, NodeError, acl},
         },
     },
@@ -33,13 +34,6 @@ const MAX_LAG_SECONDS: u64 = 5;
 const REPLICA_PING_SECONDS: u64 = 10;
 
 const MEMORY_WARNING_PERCENT: u64 = 60;
-
-/// The fields of `INFO` that are `ok` unless Redis has failed to write to disk.
-const DISK_STATUS_FIELDS: [&str; 3] = [
-    "aof_last_write_status",
-    "aof_last_bgrewrite_status",
-    "rdb_last_bgsave_status",
-];
 
 /// The role that a node is expected to have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -215,36 +209,8 @@ impl<'a> NodeInspector<'a> {
     }
 
     async fn persistence(&self, info: &str, connection: &MultiplexedConnection) -> Finding {
-        let check = self.check_name("persistence");
-
-        for name in DISK_STATUS_FIELDS {
-            if let Some(status) = info_field(info, name)
-                && status != "ok"
-            {
-                let remedy = "Redis cannot write to disk: check its log";
-                return Finding::error(check, format!("{name} is {status}"), remedy);
-            }
-        }
-
-        if info_field(info, "aof_enabled") != Some("1") {
-            let message = "no append-only file: a Redis restart loses all records written since \
-                           the last snapshot";
-            return Finding::warning(check, message, "set appendonly yes and appendfsync always");
-        }
-
         let appendfsync = self.read_appendfsync(connection).await;
-        match appendfsync.as_deref() {
-            Some("always") => Finding::ok(check, "appendonly yes, appendfsync always"),
-            Some(other) => {
-                let message =
-                    format!("appendfsync {other}: a power failure loses the most recent records");
-                Finding::warning(check, message, "set appendfsync always")
-            }
-            None => Finding::ok(
-                check,
-                "appendonly yes; this user cannot read appendfsync, which should be `always`",
-            ),
-        }
+        persistence::finding(self.check_name("persistence"), info, appendfsync.as_deref())
     }
 
     async fn read_appendfsync(&self, connection: &MultiplexedConnection) -> Option<String> {

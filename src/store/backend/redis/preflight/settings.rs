@@ -22,7 +22,7 @@ pub(crate) fn check_primary_info(
     check_version_and_mode(info, options)?;
     check_is_primary(info, options)?;
 
-    let mut warnings = check_durability(info, options)?;
+    let mut warnings = check_memory(info, options)?;
     warnings.extend(check_replica_count(info, options));
     Ok(warnings)
 }
@@ -33,7 +33,7 @@ pub(crate) fn check_replica_info(
     options: &ConnectOptions,
 ) -> Result<Vec<SettingWarning>, NodeError> {
     check_version_and_mode(info, options)?;
-    check_durability(info, options)
+    check_memory(info, options)
 }
 
 fn check_version_and_mode(info: &str, options: &ConnectOptions) -> Result<(), NodeError> {
@@ -97,10 +97,7 @@ fn check_is_primary(info: &str, options: &ConnectOptions) -> Result<(), NodeErro
     }
 }
 
-fn check_durability(
-    info: &str,
-    options: &ConnectOptions,
-) -> Result<Vec<SettingWarning>, NodeError> {
+fn check_memory(info: &str, options: &ConnectOptions) -> Result<Vec<SettingWarning>, NodeError> {
     let mut warnings = Vec::new();
 
     let policy = eviction_policy(info);
@@ -120,9 +117,6 @@ fn check_durability(
 
     if info_field(info, "maxmemory") == Some("0") {
         warnings.push(SettingWarning::Unbounded);
-    }
-    if info_field(info, "aof_enabled") == Some("0") {
-        warnings.push(SettingWarning::NotDurable);
     }
     Ok(warnings)
 }
@@ -181,7 +175,6 @@ mod tests {
         maxmemory_policy:noeviction\r\n\
         # Persistence\r\n\
         loading:0\r\n\
-        aof_enabled:1\r\n\
         # Replication\r\n\
         role:master\r\n\
         # Cluster\r\n\
@@ -238,10 +231,6 @@ mod tests {
 
     #[test]
     fn risky_settings_give_warnings() {
-        let without_aof = info_with("aof_enabled:1", "aof_enabled:0");
-        let warnings = check_primary_info(&without_aof, &standalone());
-        assert_eq!(warnings, Ok(vec![SettingWarning::NotDurable]));
-
         let without_limit = info_with("maxmemory:104857600", "maxmemory:0");
         let warnings = check_primary_info(&without_limit, &standalone());
         assert_eq!(warnings, Ok(vec![SettingWarning::Unbounded]));

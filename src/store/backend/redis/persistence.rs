@@ -1,0 +1,73 @@
+//! Judges whether a Redis server keeps its records through a restart or a power failure.
+
+use super::{info::info_field, setting_warning::SettingWarning};
+use crate::store::backend::finding::Finding;
+
+/// The fields of `INFO` that are `ok` unless Redis has failed to write to disk.
+const DISK_STATUS_FIELDS: [&str; 3] = [
+    "aof_last_write_status",
+    "aof_last_bgrewrite_status",
+    "rdb_last_bgsave_status",
+];
+
+/// Returns the warning for the log and the report, given the output of `INFO`.
+pub(super) fn warning(info: &str) -> Option<SettingWarning> {
+    (info_field(info, "aof_enabled") == Some("0")).then_some(SettingWarning::NotDurable)
+}
+
+/// Returns the finding of `oncegate doctor`. `appendfsync` is that setting, which `INFO` lacks, or
+/// `None` if it cannot be read.
+pub(super) fn finding(check: String, info: &str, appendfsync: Option<&str>) -> Finding {
+    for name in DISK_STATUS_FIELDS {
+        if let Some(status) = info_field(info, name)
+            && status != "ok"
+        {
+            let remedy = "Redis cannot write to disk: check its log and its free space";
+            return Finding::error(check, format!("{name} is {status}"), remedy);
+        }
+    }
+
+    if let Some(warning) = warning(info) {
+        return Finding::warning(check, warning.to_string(), warning.remedy());
+    }
+    if info_field(info, "aof_enabled") != Some("1") {
+        return Finding::warning(check, "not reported", "check your provider's settings");
+    }
+
+    match appendfsync {
+        Some("always") => Finding::ok(check, "appendonly yes, appendfsync always"),
+        Some(other) => {
+            let message =
+                format!("appendfsync {other}: a power failure loses the most recent records");
+            Finding::warning(check, message, "set appendfsync always")
+        }
+        None => Finding::warning(
+            check,
+            "appendonly yes, but this user cannot read appendfsync",
+            "check in redis.conf or your provider's settings that it is `always`",
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::backend::finding::CheckStatus;
+
+    #[test]
+    fn only_a_synced_append_only_file_passes() {
+        let failing_disk = "aof_enabled:1\r\naof_last_write_status:err\r\n";
+
+        for (info, appendfsync, expected) in [
+            ("aof_enabled:1\r\n", Some("always"), CheckStatus::Ok),
+            ("aof_enabled:1\r\n", Some("everysec"), CheckStatus::Warning),
+            ("aof_enabled:1\r\n", None, CheckStatus::Warning),
+            ("aof_enabled:0\r\n", Some("always"), CheckStatus::Warning),
+            ("", Some("always"), CheckStatus::Warning),
+            (failing_disk, Some("always"), CheckStatus::Error),
+        ] {
+            let finding = finding(String::new(), info, appendfsync);
+            assert_eq!(finding.severity, expected, "{finding:?}");
+        }
+    }
+}
