@@ -106,6 +106,8 @@ pub(crate) struct AccessLog {
     status: Option<StatusCode>,
     /// Whether the client had closed its side before the response began.
     pub(crate) client_closed: bool,
+    /// The size of the request body, once all of it has been buffered.
+    pub(super) request_bytes: Option<usize>,
     /// Response body bytes sent so far.
     bytes: u64,
 }
@@ -144,6 +146,7 @@ impl AccessLog {
             timings: Timings::default(),
             status: None,
             client_closed: false,
+            request_bytes: None,
             bytes: 0,
         }
     }
@@ -356,6 +359,7 @@ impl AccessLog {
             upstream_ms = millis_unless_zero(self.timings.upstream),
             store_ms = millis_unless_zero(self.timings.store),
             waited_ms = millis_unless_zero(self.timings.waited),
+            request_bytes = self.request_bytes,
             bytes = self.bytes,
             client_closed = self.client_closed.then_some(true),
             trace_id = self.trace_id().map(tracing::field::display),

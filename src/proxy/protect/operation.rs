@@ -168,6 +168,7 @@ pub(crate) async fn read_body(
     let started = Instant::now();
     let body = body::buffer_request(upload, limit, timeout, &context.proxy.memory).await;
     access.timings.upload = started.elapsed();
+    access.request_bytes = body.as_ref().ok().map(Bytes::len);
 
     body
 }

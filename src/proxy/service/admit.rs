@@ -169,7 +169,10 @@ async fn peek_for_when(
     };
 
     match peeked.end {
-        PeekEnd::Whole => admit_with_body(context, by_head, peeked.bytes, access).await,
+        PeekEnd::Whole => {
+            access.request_bytes = Some(peeked.bytes.len());
+            admit_with_body(context, by_head, peeked.bytes, access).await
+        }
         // The route can never be determined for this body, which is what `by_head` says.
         PeekEnd::TooLarge => Admitted {
             buffered: Some(peeked.bytes),

@@ -248,6 +248,30 @@ fn slow_address_is_named_in_a_504() {
 }
 
 #[test]
+fn size_of_a_buffered_body_is_logged_even_with_a_504() {
+    let (upstream, latch) = Upstream::with_latch();
+    let proxy = builder(&[&upstream])
+        .set("upstream", "response_timeout = '1s'")
+        .route("name = 'rpc'\npath = '/rpc'\nmode = 'shadow'\nwhen = ['json:/op=pay']")
+        .start();
+    let large = Req::pay("k1").body("x".repeat(2000));
+
+    let timed_out = logged(&proxy, &large.clone().chunked());
+    assert_eq!(timed_out["status"], 504);
+    assert_eq!(timed_out["request_bytes"], 2000);
+
+    latch.open();
+    assert_eq!(logged(&proxy, &large)["request_bytes"], 2000);
+    assert_eq!(logged(&proxy, &Req::pay("k2").body(""))["request_bytes"], 0);
+    assert_eq!(
+        logged(&proxy, &Req::post("/rpc").body("{}"))["request_bytes"],
+        2
+    );
+    assert!(logged(&proxy, &Req::post("/streamed").body("{}"))["request_bytes"].is_null());
+    assert_eq!(upstream.executions("k1"), 1);
+}
+
+#[test]
 fn expired_certificate_is_named() {
     let ca = TestCa::new();
     ca.issue_with("expired", "127.0.0.1", |params| {
