@@ -32,9 +32,9 @@ pub mod server {
 
 pub mod store {
     pub use crate::store::{
-        Backend, ClusterAddress, Credentials, Cursor, Health, IndexProgress, ListedRecord,
-        LoadError, Location, OpenError, Page, RedisAddress, RedisEndpoint, Rotation, Settings,
-        Store, StoreError,
+        Backend, BusyReason, ClusterAddress, Credentials, Cursor, Health, IndexProgress,
+        ListedRecord, LoadError, Location, OpenError, Page, RedisAddress, RedisEndpoint, Rotation,
+        Settings, Store, StoreError,
         backend::{
             Change, MarkCopy, Part, Row, RowPage, Selection, When, Written, memory::MemoryBackend,
         },

@@ -34,7 +34,7 @@ pub use self::{
     },
     checks::health::Health,
     credentials::{Credentials, Rotation},
-    error::{LoadError, OpenError, StoreError},
+    error::{BusyReason, LoadError, OpenError, StoreError},
     open::{open, open_with_budget},
     settings::{ClusterAddress, Location, RedisAddress, RedisEndpoint, Settings},
 };

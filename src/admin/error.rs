@@ -87,7 +87,7 @@ impl From<StoreError> for ApiError {
             | StoreError::Frozen(_)
             | StoreError::Suspended(_)
             | StoreError::UnsafeClaim(_)
-            | StoreError::Busy
+            | StoreError::Busy(_)
             | StoreError::NotLoaded(_)
             | StoreError::Corrupt(_) => error.to_string(),
         };

@@ -239,7 +239,7 @@ fn not_ready_reason(error: &StoreError) -> NotReady {
         | StoreError::Frozen(_)
         | StoreError::Corrupt(_)
         | StoreError::NotLoaded(_)
-        | StoreError::Busy => NotReady::StoreRefused,
+        | StoreError::Busy(_) => NotReady::StoreRefused,
         StoreError::Suspended(reason) | StoreError::UnsafeClaim(reason) => {
             NotReady::Suspended(*reason)
         }

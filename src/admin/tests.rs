@@ -15,7 +15,7 @@ use tokio::{
 
 use super::*;
 use crate::store::{
-    StoreError,
+    BusyReason, StoreError,
     checks::suspension::SuspendReason,
     tests::{Faults, stub},
 };
@@ -410,7 +410,7 @@ async fn all_readiness_reasons_are_documented() {
         || StoreError::Refused("".into()),
         || StoreError::Frozen(String::new()),
         || StoreError::Indeterminate("".into()),
-        || StoreError::Busy,
+        || StoreError::Busy(BusyReason::Overloaded),
         || StoreError::Corrupt(DecodeError::Corrupt("")),
     ];
 

@@ -17,7 +17,7 @@ use std::{sync::Arc, time::Duration};
 
 use oncegate_core::{
     idempotency::{
-        CancelHeader, Disposition, IdempotencyKey, Intent, Rejection, StoreFailure, StoredResponse,
+        CancelHeader, Disposition, IdempotencyKey, Intent, Rejection, StoredResponse,
         protocol::acquire::UpstreamNeed,
     },
     routes::Route,
@@ -39,13 +39,11 @@ use super::{
     body::{self, UnreadBody, Upload, discard_upload},
     error::{ProxyError, problem_reply},
     passthrough::{self, ForwardResult, OnDisconnect},
-    reply::{
-        IdempotencyStatus, Reply,
-        problem::{Problem, cause},
-    },
+    reply::{IdempotencyStatus, Reply, problem::Problem},
     request::RequestContext,
 };
 use crate::{
+    store::StoreError,
     telemetry::metrics::RequestOutcome,
     upstream::{TrialResult, WaitState, headers::RequestKind},
 };
@@ -175,7 +173,7 @@ async fn bypass(operation: &Operation<'_>, access: &mut AccessLog) -> Result<Rep
     let head = context.outbound_head(RequestKind::Protected)?;
     let body = body::full(operation.body.clone());
     context.proxy.observations.record_bypass();
-    access.cause = Some(cause::store_failure(StoreFailure::Unreachable));
+    access.cause = Some(StoreError::unreachable_cause());
 
     // As with a protected request, the call continues if an HTTP/1 client disconnects.
     let ForwardResult { response, .. } =

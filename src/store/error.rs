@@ -26,9 +26,9 @@ pub enum StoreError {
     /// released unused.
     #[error("new claims were suspended while this one was being written: {0}")]
     UnsafeClaim(SuspendReason),
-    /// The store is overloaded. A retry may succeed.
-    #[error("the store is overloaded")]
-    Busy,
+    /// The store cannot take the operation at the moment. A retry may succeed.
+    #[error(transparent)]
+    Busy(BusyReason),
     /// No usable reply arrived. The operation may or may not have been applied.
     #[error("the store did not confirm the operation")]
     Indeterminate(#[source] BoxError),
@@ -39,6 +39,33 @@ pub enum StoreError {
     #[error("the record cannot be read: {0}")]
     Corrupt(#[source] DecodeError),
 }
+
+/// Why a store is busy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{}", self.as_str())]
+pub enum BusyReason {
+    /// The operation waited too long for its turn, or lost a race.
+    Overloaded,
+    /// Another session of the database has locked the row or the table.
+    Locked,
+    /// The open connections are in use, and the latest attempt to open another has failed.
+    NoConnection,
+}
+
+impl BusyReason {
+    fn as_str(self) -> &'static str {
+        match self {
+            Self::Overloaded => "the store is overloaded",
+            Self::Locked => "a table or row of the store is locked",
+            Self::NoConnection => "no further connection to the store could be opened",
+        }
+    }
+}
+
+/// The source of a [`StoreError::Indeterminate`] after a timeout or a lost connection.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{0}")]
+pub(super) struct NoReply(pub(super) String);
 
 /// Why the response of a record could not be loaded.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
@@ -54,6 +81,37 @@ pub enum LoadError {
 }
 
 impl StoreError {
+    /// Returns the error for an operation that timed out or lost its connection.
+    pub(super) fn no_reply(message: impl Into<String>) -> Self {
+        Self::Indeterminate(NoReply(message.into()).into())
+    }
+
+    /// Returns the `cause` for the access log. The report counts answers by it, so it is one of a
+    /// fixed set of phrases.
+    pub(crate) fn logged_cause(&self) -> &'static str {
+        match self {
+            Self::Unreachable(_) => Self::unreachable_cause(),
+            Self::Refused(refusal) => refusal.cause.as_str(),
+            Self::Frozen(_) => "the embedded store has failed, and needs a restart",
+            Self::Suspended(reason) | Self::UnsafeClaim(reason) => reason.logged_cause(),
+            Self::Busy(reason) => reason.as_str(),
+            Self::Indeterminate(source) if source.is::<NoReply>() => "the store did not reply",
+            // `for_existing_record` wraps the error that has the cause.
+            Self::Indeterminate(source) => source.downcast_ref().map_or(
+                "the store did not confirm the operation",
+                Self::logged_cause,
+            ),
+            Self::NotLoaded(LoadError::MemoryLimit) => "`limits.body_memory` is reached",
+            Self::NotLoaded(LoadError::Disappeared) => "the record disappeared",
+            Self::Corrupt(_) => "the record is unreadable",
+        }
+    }
+
+    /// Returns the [`logged_cause`](Self::logged_cause) of [`Self::Unreachable`].
+    pub(crate) fn unreachable_cause() -> &'static str {
+        "the store is unreachable"
+    }
+
     /// Returns the error's category, which determines how the proxy handles a request whose key
     /// could not be claimed.
     pub fn failure(&self) -> StoreFailure {
@@ -62,7 +120,7 @@ impl StoreError {
             Self::Refused(_)
             | Self::Frozen(_)
             | Self::Suspended(_)
-            | Self::Busy
+            | Self::Busy(_)
             | Self::NotLoaded(LoadError::Disappeared) => StoreFailure::Refused,
             Self::UnsafeClaim(_) => StoreFailure::UnsafeClaim,
             Self::Indeterminate(_) => StoreFailure::Indeterminate,
@@ -78,7 +136,7 @@ impl StoreError {
             Self::Refused(_) | Self::NotLoaded(LoadError::Disappeared) => StoreErrorKind::Refused,
             Self::Frozen(_) => StoreErrorKind::Frozen,
             Self::Suspended(_) | Self::UnsafeClaim(_) => StoreErrorKind::Suspended,
-            Self::Busy => StoreErrorKind::Busy,
+            Self::Busy(_) => StoreErrorKind::Busy,
             Self::Indeterminate(_) => StoreErrorKind::Indeterminate,
             Self::Corrupt(_) => StoreErrorKind::Corrupt,
             Self::NotLoaded(LoadError::MemoryLimit) => StoreErrorKind::MemoryLimit,
@@ -93,7 +151,7 @@ impl StoreError {
             Self::Unreachable(_)
             | Self::Frozen(_)
             | Self::UnsafeClaim(_)
-            | Self::Busy
+            | Self::Busy(_)
             | Self::Indeterminate(_)
             | Self::NotLoaded(_)
             | Self::Corrupt(_) => false,
@@ -108,7 +166,7 @@ impl StoreError {
     #[must_use]
     pub(super) fn for_existing_record(self) -> Self {
         match self {
-            Self::Unreachable(_) | Self::Refused(_) | Self::Frozen(_) | Self::Busy => {
+            Self::Unreachable(_) | Self::Refused(_) | Self::Frozen(_) | Self::Busy(_) => {
                 Self::Indeterminate(self.into())
             }
             Self::Suspended(_)
@@ -151,6 +209,7 @@ pub enum OpenError {
 #[error("{message}")]
 pub struct Refusal {
     pub(super) kind: RefusalKind,
+    pub(super) cause: RefusalCause,
     /// The cause and its remedy, for an operator.
     pub message: String,
 }
@@ -174,7 +233,58 @@ pub(super) enum RefusalKind {
     Other,
 }
 
+/// The causes of a refusal that the access log tells apart. No decision about a request reads them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RefusalCause {
+    Login,
+    Permission,
+    TooManyConnections,
+    /// The server is starting, stopping or failing over, or the connection is being replaced.
+    NotReady,
+    /// The server has the wrong version, settings or schema.
+    Unusable,
+    Full,
+    DiskFailure,
+    ReadOnly,
+    MissingReplicas,
+    Other,
+}
+
+impl RefusalCause {
+    fn as_str(self) -> &'static str {
+        match self {
+            Self::Login => "the login to the store failed",
+            Self::Permission => "the store's user lacks a permission",
+            Self::TooManyConnections => "the store has too many connections",
+            Self::NotReady => "the store is not ready",
+            Self::Unusable => "the store failed a check of its settings or schema",
+            Self::Full => SuspendReason::Full.logged_cause(),
+            Self::DiskFailure => "the store cannot write to its disk",
+            Self::ReadOnly => "the store is read-only",
+            Self::MissingReplicas => "the store has too few replicas",
+            Self::Other => "the store refused the operation",
+        }
+    }
+}
+
 impl Refusal {
+    pub(super) fn new(cause: RefusalCause, message: impl Into<String>) -> Self {
+        Self {
+            kind: RefusalKind::Other,
+            cause,
+            message: message.into(),
+        }
+    }
+
+    /// Sets the cause, unless the refusal has a more exact one.
+    #[must_use]
+    pub(super) fn with_default_cause(mut self, cause: RefusalCause) -> Self {
+        if self.cause == RefusalCause::Other {
+            self.cause = cause;
+        }
+        self
+    }
+
     /// Returns whether the command is forbidden or unsupported, which affects all records.
     pub(super) fn is_permission_error(&self) -> bool {
         match self.kind {
@@ -190,15 +300,27 @@ impl Refusal {
 
 impl From<String> for Refusal {
     fn from(message: String) -> Self {
-        Self {
-            kind: RefusalKind::Other,
-            message,
-        }
+        Self::new(RefusalCause::Other, message)
     }
 }
 
 impl From<&str> for Refusal {
     fn from(message: &str) -> Self {
         message.to_owned().into()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn error_after_a_record_was_found_keeps_its_cause() {
+        let refused = StoreError::Refused(Refusal::new(RefusalCause::ReadOnly, "from the server"));
+
+        let error = refused.for_existing_record();
+
+        assert_eq!(error.failure(), StoreFailure::Indeterminate);
+        assert_eq!(error.logged_cause(), "the store is read-only");
     }
 }

@@ -61,7 +61,7 @@ pub(crate) async fn swap_with_retry(
             // The swap found a record, but could not load its response. This is not retried: if the
             // record has been deleted since, a claim would succeed and execute the operation again.
             StoreError::NotLoaded(_) => false,
-            StoreError::Indeterminate(_) | StoreError::Busy => true,
+            StoreError::Indeterminate(_) | StoreError::Busy(_) => true,
             // Requests must not queue for a store that is down, so these errors are retried only
             // to learn the result of an earlier attempt.
             StoreError::Unreachable(_)

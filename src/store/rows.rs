@@ -29,7 +29,7 @@ use self::{
     shared_reads::{ReadKey, SharedReads},
 };
 use super::{
-    LoadError, StoreError,
+    BusyReason, LoadError, StoreError,
     backend::{Backend, HEAD_LEN, NewRow, Part, Row},
     settings::Settings,
 };
@@ -133,7 +133,7 @@ impl RowConverter {
         let acquire = Arc::clone(&self.write_permits).acquire_many_owned(count);
         match timeout(self.timeout, acquire).await {
             Ok(Ok(permit)) => Ok(permit),
-            Ok(Err(_)) | Err(_) => Err(StoreError::Busy),
+            Ok(Err(_)) | Err(_) => Err(StoreError::Busy(BusyReason::Overloaded)),
         }
     }
 

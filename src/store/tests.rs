@@ -673,14 +673,14 @@ async fn deletions_report_a_failed_write() {
     let (store, faults) = stub();
     let id = claim(KEY, TOKEN).id;
     let token = claim(KEY, TOKEN).token;
-    faults.lock().write_error = Some(|| StoreError::Busy);
+    faults.lock().write_error = Some(|| StoreError::Busy(BusyReason::Overloaded));
     faults.lock().next_reads.push_back(Ok(Some(corrupt_row())));
 
     let deleted = store.swap(&id, Expect::Unreadable, &Write::Delete).await;
-    assert!(matches!(deleted, Err(StoreError::Busy)));
+    assert!(matches!(deleted, Err(StoreError::Busy(_))));
 
     let purged = store.purge(&id, token).await;
-    assert!(matches!(purged, Err(StoreError::Busy)));
+    assert!(matches!(purged, Err(StoreError::Busy(_))));
 }
 
 #[tokio::test]

@@ -300,7 +300,7 @@ fn describe_write_error(error: &StoreError) -> &'static str {
         | StoreError::Frozen(_)
         | StoreError::Suspended(_)
         | StoreError::UnsafeClaim(_)
-        | StoreError::Busy
+        | StoreError::Busy(_)
         | StoreError::NotLoaded(_)
         | StoreError::Corrupt(_) => "store error",
     }

@@ -4,7 +4,7 @@
 mod record_io;
 
 use oncegate_core::idempotency::{
-    NotStored, Overload, Rejection, State, StoreFailure, StoredBody, StoredResponse,
+    NotStored, Overload, Rejection, State, StoredBody, StoredResponse,
     protocol::acquire::{Acquire, Event, ProbeOutcome, Situation, Step, UpstreamAccess},
 };
 use tokio::time::Instant;
@@ -214,15 +214,12 @@ impl<'a> Acquirer<'a> {
 /// What the store's replies have shown, and a [`Rejection`] does not hold.
 #[derive(Default)]
 struct SeenCauses {
-    store_failure: Option<StoreFailure>,
     not_stored: Option<NotStored>,
 }
 
 impl SeenCauses {
     fn observe(&mut self, event: &Event) {
-        if let Event::StoreFailed(failure) = event {
-            self.store_failure = Some(*failure);
-        } else if let Event::Found(Some(current)) = event
+        if let Event::Found(Some(current)) = event
             && let State::Completed(response) = &current.record.state
             && let StoredBody::NotStored(reason) = response.body
         {
@@ -234,12 +231,12 @@ impl SeenCauses {
         let ProxyError::Rejected(rejection) = error else {
             return error;
         };
-
-        let cause = match (&rejection, self.store_failure, self.not_stored) {
-            (Rejection::StoreUnavailable, Some(failure), _) => cause::store_failure(failure),
-            (Rejection::ResponseNotStored { .. }, _, Some(reason)) => cause::not_stored(reason),
-            _ => return rejection.into(),
+        let (Rejection::ResponseNotStored { .. }, Some(reason)) = (&rejection, self.not_stored)
+        else {
+            return rejection.into();
         };
+
+        let cause = cause::not_stored(reason);
         ProxyError::RejectedBecause { rejection, cause }
     }
 }

@@ -94,8 +94,11 @@ impl ClaimGuard {
     /// After a timeout, or if the store is busy, the write is resent with the same token.
     ///
     /// The result is the next input of the `Acquire` state machine: [`Event::Done`] if the claim is
-    /// now held, [`Event::Found`] after a conflict, or [`Event::StoreFailed`].
-    pub(super) async fn write(&mut self, expect: Expect) -> Event {
+    /// now held, or [`Event::Found`] after a conflict.
+    ///
+    /// # Errors
+    /// Fails if the store does, which may leave the claim written.
+    pub(super) async fn write(&mut self, expect: Expect) -> Result<Event, StoreError> {
         // If this future is dropped during the swap, the claim may still be written.
         self.needs_cleanup = true;
 
@@ -111,20 +114,19 @@ impl ClaimGuard {
                     self.lease.set_delayed_write();
                 }
 
-                event
+                Ok(event)
             }
             Err(error) => {
                 self.log_failed_claim(&error);
 
-                let failure = error.failure();
-                self.needs_cleanup = may_have_written_claim(failure);
+                self.needs_cleanup = may_have_written_claim(error.failure());
                 // The error does not show whether a copy of the write is still in transit, so a
                 // delayed write must be assumed.
                 if self.needs_cleanup {
                     self.lease.set_delayed_write();
                 }
 
-                Event::StoreFailed(failure)
+                Err(error)
             }
         }
     }
@@ -361,7 +363,7 @@ pub(super) mod tests {
         let claim = samples::claim(1, &route.policy);
 
         let mut guard = ClaimGuard::new(&fixture.context, route, claim);
-        assert_eq!(guard.write(Expect::Absent).await, Event::Done);
+        assert_eq!(guard.write(Expect::Absent).await.unwrap(), Event::Done);
         guard
     }
 

@@ -43,7 +43,7 @@ use super::{
     listing::{Cursor, Page},
     memory::MemoryBackend,
 };
-use crate::store::{Health, OpenError, StoreError};
+use crate::store::{BusyReason, Health, OpenError, StoreError};
 
 /// The most operations that can wait for the writer. Further ones fail with [`StoreError::Busy`].
 const QUEUE_CAPACITY: usize = 16_384;
@@ -159,20 +159,23 @@ impl EmbeddedBackend {
         };
         match queue.try_send(command) {
             Ok(()) => Ok(()),
-            Err(TrySendError::Full(_)) => Err(StoreError::Busy),
+            Err(TrySendError::Full(_)) => Err(StoreError::Busy(BusyReason::Overloaded)),
             Err(TrySendError::Disconnected(_)) => Err(writer_stopped()),
         }
     }
 
     /// Waits up to `store.timeout` for the reply to a queued command.
     async fn wait_for<T>(&self, reply: ReplyReceiver<T>) -> Result<T, StoreError> {
-        let message = match timeout(self.timeout, reply).await {
-            Ok(Ok(result)) => return result,
+        match timeout(self.timeout, reply).await {
+            Ok(Ok(result)) => result,
             // The writer dropped the reply channel, as it does when a commit fails.
-            Ok(Err(_)) => "the embedded store failed during the operation",
-            Err(_) => "the disk operation exceeded store.timeout",
-        };
-        Err(StoreError::Indeterminate(message.into()))
+            Ok(Err(_)) => Err(StoreError::Indeterminate(
+                "the embedded store failed during the operation".into(),
+            )),
+            Err(_) => Err(StoreError::no_reply(
+                "the disk operation exceeded store.timeout",
+            )),
+        }
     }
 }
 

@@ -54,6 +54,7 @@ use crate::store::{
         address::{AddressCheck, Comparison},
         suspension::SuspendReason,
     },
+    error::{Refusal, RefusalCause},
 };
 
 const READ: &str = "SELECT * FROM oncegate.read($1, $2, $3)";
@@ -156,10 +157,13 @@ impl PostgresBackend {
         }
 
         if let Some(refusal) = refusal {
-            return Err(StoreError::Refused(refusal.into()));
+            return Err(StoreError::Refused(Refusal::new(
+                RefusalCause::Unusable,
+                refusal,
+            )));
         }
         if let Some(obstacle) = server.write_obstacle() {
-            return Err(StoreError::Refused(obstacle.into()));
+            return Err(StoreError::Refused(obstacle));
         }
         Ok(())
     }
@@ -189,7 +193,10 @@ impl Backend for PostgresBackend {
             // `Suspended` means that new claims are refused, so another write needs another error.
             if !is_claim {
                 let message = "PostgreSQL has run out of disk space";
-                return Err(StoreError::Refused(message.into()));
+                return Err(StoreError::Refused(Refusal::new(
+                    RefusalCause::Full,
+                    message,
+                )));
             }
         }
         written

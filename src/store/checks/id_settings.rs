@@ -32,7 +32,7 @@ use super::{
 };
 use crate::{
     BoxError,
-    store::{Store, StoreError, backend::finding::Finding},
+    store::{BusyReason, Store, StoreError, backend::finding::Finding},
     telemetry::log::with_sources,
 };
 
@@ -263,7 +263,7 @@ impl IdCheck {
                 return Ok(warning);
             }
         }
-        Err(StoreError::Busy.into())
+        Err(StoreError::Busy(BusyReason::Overloaded).into())
     }
 
     /// Decides whether `settings` may be used with a store that holds the value `stored`.

@@ -83,6 +83,21 @@ impl SuspendReason {
         }
     }
 
+    /// Returns the `cause` for the access log.
+    pub(in crate::store) fn logged_cause(self) -> &'static str {
+        match self {
+            Self::Moved => "the store has been moved",
+            Self::TwoStores => "two stores are behind one address",
+            Self::ConfigUnverified => "the ID settings are not compared with the store's yet",
+            Self::DataLoss => "the store may have lost records",
+            Self::AddressUnverified => "the store's address is not verified yet",
+            Self::DataUnverified => "a data loss in the store is not ruled out yet",
+            Self::SettingsUnreadable => "the store's ID settings cannot be read",
+            Self::Full => "the store is full",
+            Self::LowDisk => "the store's disk is nearly full",
+        }
+    }
+
     /// Returns whether existing records may be used. Returns `false` if this instance may derive
     /// the wrong record IDs, or the records may be out of date.
     pub(in crate::store) fn allows_replay(self) -> bool {

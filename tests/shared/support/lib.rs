@@ -19,6 +19,7 @@ pub mod backend;
 pub mod bystander;
 pub mod cancel;
 pub mod client;
+pub mod disk;
 pub mod doctor;
 pub mod drill;
 pub mod encryption;

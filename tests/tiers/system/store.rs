@@ -1,6 +1,7 @@
 //! Store tests that need Redis or are slow.
 
 mod capacity;
+mod causes;
 mod chunked_reads;
 mod config_check;
 mod failed_sync;

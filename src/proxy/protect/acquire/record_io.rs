@@ -26,7 +26,7 @@ use crate::{
         request::RequestContext,
     },
     runtime::boot_time::BootTime,
-    store::retry::swap_with_retry,
+    store::{StoreError, retry::swap_with_retry},
     telemetry::metrics::{GaugeGuard, Limit, ResolvedBy},
     upstream::{Destination, WaitState},
 };
@@ -99,6 +99,8 @@ pub(super) struct RecordIo<'a> {
     probe_guard: Option<ProbeGuard<'a>>,
     /// The address of the API that has answered this request's latest probe.
     probed: Option<Destination>,
+    /// The access log's `cause` for the latest error of the store.
+    store_cause: Option<&'static str>,
 }
 
 impl<'a> RecordIo<'a> {
@@ -111,11 +113,17 @@ impl<'a> RecordIo<'a> {
             waiting: None,
             probe_guard: None,
             probed: None,
+            store_cause: None,
         }
     }
 
     fn id(&self) -> &RecordId {
         &self.operation.claim_request.id
+    }
+
+    fn store_failed(&mut self, error: &StoreError) -> Event {
+        self.store_cause = Some(error.logged_cause());
+        Event::StoreFailed(error.failure())
     }
 
     /// Writes a claim with a new token. `expect` is `Absent` for a new key. Any other precondition
@@ -146,7 +154,8 @@ impl<'a> RecordIo<'a> {
         }
 
         self.read_started = BootTime::now();
-        let event = guard.write(expect).await;
+        let written = guard.write(expect).await;
+        let event = written.unwrap_or_else(|error| self.store_failed(&error));
 
         // `UnsafeClaim` means that a suspension began while the claim was being written. The claim
         // is in the store but must not be used, so it is held for the `Release` step that follows.
@@ -264,7 +273,7 @@ impl<'a> RecordIo<'a> {
             Ok(current) => Event::Found(current.map(Box::new)),
             Err(error) => {
                 tracing::warn!(record_id = %self.id(), %error, "failed to read a record");
-                Event::StoreFailed(error.failure())
+                self.store_failed(&error)
             }
         }
     }
@@ -356,7 +365,7 @@ impl<'a> RecordIo<'a> {
         }
     }
 
-    pub(super) async fn mark_expired(&self, record: &Record) -> Event {
+    pub(super) async fn mark_expired(&mut self, record: &Record) -> Event {
         let write = Write::MarkUnknown(record.with_lease_expired());
         let event = self
             .update(Expect::OutcomeUnknown(record.token), write)
@@ -402,7 +411,7 @@ impl<'a> RecordIo<'a> {
         event
     }
 
-    pub(super) async fn resolve(&self, record: &Record, response: StoredResponse) -> Event {
+    pub(super) async fn resolve(&mut self, record: &Record, response: StoredResponse) -> Event {
         let token = resolution_token(Resolver::Probe);
         let mut resolved = record.resolved(token, response);
 
@@ -425,13 +434,13 @@ impl<'a> RecordIo<'a> {
         event
     }
 
-    pub(super) async fn confirm_cancellation(&self, record: Record) -> Event {
+    pub(super) async fn confirm_cancellation(&mut self, record: Record) -> Event {
         self.update(Expect::HeldBy(record.token), Write::Complete(record))
             .await
     }
 
     /// Writes to another request's record.
-    async fn update(&self, expect: Expect, write: Write) -> Event {
+    async fn update(&mut self, expect: Expect, write: Write) -> Event {
         let RequestContext { proxy, config, .. } = self.operation.context;
         let timeout = config.settings.store_timeout;
 
@@ -442,7 +451,7 @@ impl<'a> RecordIo<'a> {
             },
             Err(error) => {
                 tracing::warn!(record_id = %self.id(), %error, "failed to update a record");
-                Event::StoreFailed(error.failure())
+                self.store_failed(&error)
             }
         }
     }
@@ -456,6 +465,9 @@ impl<'a> RecordIo<'a> {
     ) -> ProxyError {
         let probe_guard = self.probe_guard.take();
 
+        if let (Rejection::StoreUnavailable, Some(cause)) = (&rejection, self.store_cause) {
+            return ProxyError::RejectedBecause { rejection, cause };
+        }
         let Rejection::OutcomeUnknown { .. } = rejection else {
             return rejection.into();
         };

@@ -87,7 +87,9 @@ async fn retry_write(store: &Store, claim: &Claim, write: Write) {
             // The store is up, but has not taken the write. It may still accept a renewal, which is
             // small because it holds no response. The client's retries then still get
             // `in-progress`, and not an unknown outcome.
-            Err(error @ (StoreError::Refused(_) | StoreError::Suspended(_) | StoreError::Busy)) => {
+            Err(
+                error @ (StoreError::Refused(_) | StoreError::Suspended(_) | StoreError::Busy(_)),
+            ) => {
                 let now = Instant::now();
                 if now >= next_renewal {
                     // The renewal conflicts if the lease has expired. That does not end the loop,
@@ -100,7 +102,7 @@ async fn retry_write(store: &Store, claim: &Claim, write: Write) {
 
                 // A busy store is making progress. Backing off would leave it idle once its queue
                 // is empty.
-                if matches!(error, StoreError::Busy) {
+                if matches!(error, StoreError::Busy(_)) {
                     delay = MIN_DELAY;
                 }
             }

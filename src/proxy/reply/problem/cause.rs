@@ -6,8 +6,7 @@
 use http::HeaderMap;
 use oncegate_core::{
     idempotency::{
-        NotStored, Overload, PassthroughReason, Policy, Rejection, StoreFailure,
-        identity::key::KeyError,
+        NotStored, Overload, PassthroughReason, Policy, Rejection, identity::key::KeyError,
     },
     routes::Route,
 };
@@ -40,7 +39,7 @@ pub(super) fn rejection(
         }
         Rejection::RequestInvalid(reason) => detail::invalid_request(*reason),
         Rejection::OutcomeUnknown { since: Some(_) } => "an earlier attempt may have executed",
-        Rejection::OutcomeUnknown { since: None } => store_failure(StoreFailure::Unreadable),
+        Rejection::OutcomeUnknown { since: None } => "the record is unreadable",
         Rejection::ResponseNotStored { .. } => "the response cannot be replayed to this request",
         Rejection::CancelUnsupported(reason) => reason.into(),
         Rejection::StoreUnavailable => "a store operation failed",
@@ -135,17 +134,6 @@ pub(crate) fn overloaded(limit: Overload) -> &'static str {
         Overload::NewKeys => "`limits.new_keys_per_caller` is reached",
         Overload::StoreSpace => "the store is nearly full",
         Overload::StaleClaims => "too little of the lease was left to send the request",
-    }
-}
-
-pub(crate) fn store_failure(failure: StoreFailure) -> &'static str {
-    match failure {
-        StoreFailure::Unreachable => "the store is unreachable",
-        StoreFailure::Refused => "the store is full, busy, read-only or suspended",
-        StoreFailure::UnsafeClaim => "the store may have lost records",
-        StoreFailure::Indeterminate => "the store did not confirm the operation",
-        StoreFailure::Unreadable => "the record is unreadable",
-        StoreFailure::MemoryLimit => overloaded(Overload::BodyMemory),
     }
 }
 

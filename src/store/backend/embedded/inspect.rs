@@ -4,7 +4,6 @@
 //! The database is read without a lock, because a lock would keep the proxy from opening it.
 
 use std::{
-    fmt::Display,
     fs::{self, File},
     io::{self, Write},
     os::unix::fs::MetadataExt,
@@ -47,10 +46,10 @@ const SLOW_SYNC: Duration = Duration::from_millis(20);
 pub(in crate::store) fn inspect(path: &Path, max_size: u64) -> Vec<Finding> {
     let directory = match parent_directory(path) {
         Ok(directory) => directory,
-        Err(error) => return vec![unusable_file(path, error)],
+        Err(error) => return vec![unusable_file(path, &error.into())],
     };
 
-    let file = check_file(path, max_size).unwrap_or_else(|error| unusable_file(path, error));
+    let file = check_file(path, max_size).unwrap_or_else(|error| unusable_file(path, &error));
 
     let file_system = match File::open(directory) {
         Ok(opened) => inspect_file_system(&opened),
@@ -76,9 +75,15 @@ pub(in crate::store) fn read_settings(path: &Path) -> Result<Option<Bytes>, BoxE
     Ok(tables::settings(&connection)?)
 }
 
-fn unusable_file(path: &Path, error: impl Display) -> Finding {
+fn unusable_file(path: &Path, error: &FileError) -> Finding {
     let message = format!("{}: {error}", path.display());
-    Finding::error("store file", message, "check store.url")
+    // The other messages have their own remedy.
+    let is_wrong_path = matches!(error, FileError::Location(_));
+    Finding::error(
+        "store file",
+        message,
+        if is_wrong_path { "check store.url" } else { "" },
+    )
 }
 
 fn describe_directory_error(directory: &Path, error: &io::Error) -> String {
@@ -176,9 +181,7 @@ fn check_sync_latency(directory: &Path) -> Finding {
         Ok(times) => times,
         Err(error) => {
             let message = describe_directory_error(directory, &error);
-            let remedy = "run this command as the user that runs oncegate, and give that user \
-                write access to the directory";
-            return Finding::error(check, message, remedy);
+            return Finding::error(check, message, remedy_for_failed_write(&error));
         }
     };
 
@@ -196,6 +199,18 @@ fn check_sync_latency(directory: &Path) -> Finding {
         return Finding::warning(check, message, remedy);
     }
     Finding::ok(check, message)
+}
+
+fn remedy_for_failed_write(error: &io::Error) -> &'static str {
+    let kind = error.kind();
+    if let io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded = kind {
+        "free disk space or change store.url"
+    } else if kind == io::ErrorKind::PermissionDenied {
+        "run this command as the user that runs oncegate, and give that user write access to the \
+         directory"
+    } else {
+        "check the disk, and how it is mounted"
+    }
 }
 
 /// Times writes and syncs of a temporary file in `directory`. Returns the sorted durations.

@@ -391,7 +391,7 @@ fn backlog_rejects_only_new_claims() {
     writes.run(database);
 
     let rejected = is_applied(new_claim);
-    assert!(matches!(rejected, Err(StoreError::Busy)), "{rejected:?}");
+    assert!(matches!(rejected, Err(StoreError::Busy(_))), "{rejected:?}");
     assert!(is_applied(completion).unwrap());
     assert!(!is_applied(retry).unwrap());
     assert_eq!(count_rows(&open_database(&dir)), 1);
@@ -407,7 +407,7 @@ async fn full_queue_is_busy_until_it_drains() {
     let store = store_over(backend);
 
     let rejected = claim(&store, 1).await;
-    assert!(matches!(rejected, Err(StoreError::Busy)));
+    assert!(matches!(rejected, Err(StoreError::Busy(_))));
 
     let id = record_id(1);
     let write = claim_write(1);

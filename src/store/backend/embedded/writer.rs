@@ -30,7 +30,7 @@ use super::{
 use crate::{
     failpoint::{self, Point},
     store::{
-        Health, StoreError,
+        BusyReason, Health, StoreError,
         backend::{Change, Row, Selection, When, Written, tombstones::Tombstones},
     },
 };
@@ -379,7 +379,7 @@ impl Writer {
             return Err(StoreError::Suspended(low_capacity.reason));
         }
         if Instant::now() >= deadline {
-            return Err(StoreError::Busy);
+            return Err(StoreError::Busy(BusyReason::Overloaded));
         }
         Ok(())
     }

@@ -31,8 +31,9 @@ use self::{
 use super::pool::Pool;
 use crate::{
     store::{
-        StoreError,
+        BusyReason, StoreError,
         backend::{Change, When, Written},
+        error::NoReply,
     },
     telemetry::log::with_sources,
 };
@@ -83,6 +84,7 @@ impl Batcher {
     ) -> Result<Written, StoreError> {
         let shared = &*self.shared;
         let deadline = Instant::now() + shared.pool.timeout();
+        let mut was_locked = false;
 
         loop {
             let (reply_to, mut reply) = oneshot::channel();
@@ -95,7 +97,13 @@ impl Batcher {
                     if was_queued {
                         // The write was never sent, so it certainly is not applied. It is
                         // reported like any operation that got no connection in time.
-                        return Err(shared.pool.no_connection_error());
+                        return Err(match shared.pool.no_connection_error() {
+                            // The lock has used up the time, and may occupy the connections too.
+                            StoreError::Busy(_) if was_locked => {
+                                StoreError::Busy(BusyReason::Locked)
+                            }
+                            error => error,
+                        });
                     }
                     reply.await
                 }
@@ -105,10 +113,11 @@ impl Batcher {
 
             // `Busy` means that nothing was written, for example because the row was locked, so the
             // write can be queued again.
-            let is_busy = matches!(written, Err(StoreError::Busy));
+            let is_busy = matches!(written, Err(StoreError::Busy(_)));
             if !is_busy || Instant::now() + RETRY_DELAY >= deadline {
                 return written;
             }
+            was_locked = matches!(written, Err(StoreError::Busy(BusyReason::Locked)));
             sleep(RETRY_DELAY).await;
         }
     }
@@ -186,7 +195,10 @@ fn copy_error(error: &StoreError) -> StoreError {
         StoreError::Unreachable(source) => StoreError::Unreachable(with_sources(&**source).into()),
         StoreError::Refused(refusal) => StoreError::Refused(refusal.clone()),
         StoreError::Suspended(reason) => StoreError::Suspended(*reason),
-        StoreError::Busy => StoreError::Busy,
+        StoreError::Busy(reason) => StoreError::Busy(*reason),
+        StoreError::Indeterminate(source) if source.is::<NoReply>() => {
+            StoreError::no_reply(source.to_string())
+        }
         StoreError::Indeterminate(source) => {
             StoreError::Indeterminate(with_sources(&**source).into())
         }

@@ -23,7 +23,7 @@ use tokio_postgres::Client;
 use self::login::Login;
 use super::{
     connect_error::{Cause, ConnectError, classify, describe_error},
-    server::{self, GUIDE, Server},
+    server::{self, GUIDE, READ_ONLY, Server},
     tls_connector::Tls,
 };
 use crate::{
@@ -212,8 +212,7 @@ impl Connector {
         let has_other_hosts = self.address.hosts.len() > 1;
         let needs_writes = self.address.requires_writes || has_other_hosts || !server.has_tables();
         if server.is_read_only && needs_writes {
-            let obstacle = server.write_obstacle().unwrap_or_default();
-            return Err(ConnectError::new(Cause::ReadOnly, obstacle));
+            return Err(ConnectError::new(Cause::ReadOnly, READ_ONLY.to_owned()));
         }
         Ok(())
     }

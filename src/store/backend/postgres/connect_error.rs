@@ -2,9 +2,21 @@
 
 use std::{error::Error as _, io};
 
-use tokio_postgres::{Error, error::DbError};
+use tokio_postgres::{
+    Error,
+    error::{DbError, SqlState},
+};
 
-use crate::{telemetry::log::with_sources, tls};
+use crate::{
+    store::{
+        StoreError,
+        error::{Refusal, RefusalCause},
+    },
+    telemetry::log::with_sources,
+    tls,
+};
+
+const PASSWORD_REMEDY: &str = "check store.password, or the user and password in store.url";
 
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{message}")]
@@ -20,7 +32,9 @@ pub(super) struct ConnectError {
 pub(super) enum Cause {
     /// The server rejected the login or the TLS handshake.
     Rejected,
-    /// The server takes no connections for now, for example because it has too many.
+    /// The server, the database or the role has reached its limit of connections.
+    TooManyConnections,
+    /// The server takes no connections for now, for example because it is starting.
     Busy,
     /// The server did not reply. This precedes `ReadOnly` and `Unusable`, which may come from a
     /// standby while the primary is down, because the primary may come back.
@@ -39,9 +53,37 @@ impl ConnectError {
     /// Returns whether the failure may end without a change of configuration.
     pub(super) fn is_transient(&self) -> bool {
         match self.cause {
-            Cause::Unreachable | Cause::Busy | Cause::ReadOnly => true,
+            Cause::Unreachable | Cause::TooManyConnections | Cause::Busy | Cause::ReadOnly => true,
             Cause::Rejected | Cause::Unusable => false,
         }
+    }
+
+    /// Returns the advice of `oncegate doctor`, which is empty if the message has its own.
+    pub(super) fn remedy(&self) -> &'static str {
+        match self.cause {
+            Cause::Unreachable => {
+                "check store.url and that PostgreSQL is running; requests with a key get 503 \
+                 until then"
+            }
+            Cause::TooManyConnections => {
+                "close other connections, or raise PostgreSQL's max_connections or the role's limit"
+            }
+            Cause::Busy | Cause::ReadOnly => "requests with a key get 503 until this ends",
+            Cause::Rejected | Cause::Unusable => "",
+        }
+    }
+
+    /// Returns the error of an operation that has no connection at all for this reason.
+    pub(super) fn to_store_error(&self) -> StoreError {
+        let cause = match self.cause {
+            Cause::Unreachable => return StoreError::Unreachable(self.message.clone().into()),
+            Cause::Rejected => RefusalCause::Login,
+            Cause::TooManyConnections => RefusalCause::TooManyConnections,
+            Cause::Busy => RefusalCause::NotReady,
+            Cause::ReadOnly => RefusalCause::ReadOnly,
+            Cause::Unusable => RefusalCause::Unusable,
+        };
+        StoreError::Refused(Refusal::new(cause, &self.message))
     }
 }
 
@@ -51,31 +93,45 @@ pub(super) fn classify(error: &Error) -> ConnectError {
     }
 
     let message = describe_error(error);
-    match error.as_db_error() {
-        Some(reply) if !is_rejection(reply) => ConnectError::new(Cause::Busy, message),
-        None if is_network_failure(error) => ConnectError::new(Cause::Unreachable, message),
-        // The client can also give up by itself. For example, the server may ask for a password
-        // that is not configured, or may not offer TLS.
-        Some(_) | None => ConnectError::new(Cause::Rejected, format!("{message}; check store.url")),
-    }
+    let remedy = match error.as_db_error() {
+        Some(reply) if *reply.code() == SqlState::TOO_MANY_CONNECTIONS => {
+            return ConnectError::new(Cause::TooManyConnections, message);
+        }
+        Some(reply) => match remedy_for_rejection(reply) {
+            Some(remedy) => remedy,
+            None => return ConnectError::new(Cause::Busy, message),
+        },
+        None if is_network_failure(error) => return ConnectError::new(Cause::Unreachable, message),
+        // The client can also give up by itself, and only its message says why. For example, the
+        // server may ask for a password that is not configured, or may not offer TLS.
+        None if message.contains("password") => PASSWORD_REMEDY,
+        None => "check store.url",
+    };
+    ConnectError::new(Cause::Rejected, format!("{message}; {remedy}"))
 }
 
-fn is_rejection(reply: &DbError) -> bool {
+/// Returns `None` if `reply` does not reject the login.
+fn remedy_for_rejection(reply: &DbError) -> Option<&'static str> {
     const INVALID_AUTHORIZATION: &str = "28";
     const UNKNOWN_DATABASE: &str = "3D";
     const MISSING_PRIVILEGE: &str = "42";
 
-    // The first two characters of an SQLSTATE code are its class.
-    let class = reply.code().code().get(..2);
-    if let Some(INVALID_AUTHORIZATION | UNKNOWN_DATABASE | MISSING_PRIVILEGE) = class {
-        return true;
+    // PgBouncer uses one code for all of its errors, so only its message can tell.
+    let code = reply.code();
+    if *code == SqlState::INVALID_PASSWORD || reply.message().contains("authentication failed") {
+        return Some(PASSWORD_REMEDY);
     }
 
-    // PgBouncer uses one code for all of its errors, so only its message can tell.
-    reply.message().contains("authentication failed")
+    // The first two characters of an SQLSTATE code are its class.
+    match code.code().get(..2)? {
+        INVALID_AUTHORIZATION => Some("check store.url, and that pg_hba.conf admits its user"),
+        UNKNOWN_DATABASE => Some("check store.url"),
+        MISSING_PRIVILEGE => Some("grant CONNECT on the database to the user in store.url"),
+        _ => None,
+    }
 }
 
-fn is_network_failure(error: &Error) -> bool {
+pub(super) fn is_network_failure(error: &Error) -> bool {
     error.is_closed()
         || error
             .source()

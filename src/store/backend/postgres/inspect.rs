@@ -29,11 +29,13 @@ pub(in crate::store) async fn inspect(
     let server = match connect(settings, address).await {
         Ok(connection) => connection.server,
         Err(error) if error.is_transient() => {
-            let remedy = "check store.url and that PostgreSQL is running; requests with a key get \
-                 503 until then";
-            return vec![Finding::unreachable("store", error.to_string(), remedy)];
+            return vec![Finding::unreachable(
+                "store",
+                error.to_string(),
+                error.remedy(),
+            )];
         }
-        Err(error) => return vec![Finding::error("store", error.to_string(), "")],
+        Err(error) => return vec![Finding::error("store", error.to_string(), error.remedy())],
     };
     let connect_time = started.elapsed();
 
@@ -84,7 +86,7 @@ async fn connect(
 fn check_server(server: &Server, connect_time: Duration) -> Finding {
     let check = "store";
     if let Some(obstacle) = server.write_obstacle() {
-        return Finding::error(check, obstacle, "new keys get 503 until this ends");
+        return Finding::error(check, obstacle.message, "new keys get 503 until this ends");
     }
 
     let version = server.version;

@@ -23,11 +23,15 @@ use tokio_postgres::{
 pub(super) use self::session::Session;
 use super::{
     connect::{Connection, Connector, Schema},
-    connect_error::{Cause, ConnectError},
+    connect_error::ConnectError,
     server::{FAILOVER_REMEDY, FAILOVER_RISK},
 };
 use crate::{
-    store::{StoreError, checks::suspension::SuspendReason},
+    store::{
+        BusyReason, StoreError,
+        checks::suspension::SuspendReason,
+        error::{Refusal, RefusalCause},
+    },
     telemetry::LogLimiter,
 };
 
@@ -190,19 +194,16 @@ impl Pool {
         let problems = self.manager().problems.lock();
         let Some(connect_error) = &problems.connect_error else {
             // Every connection is in use, or a login is slow.
-            return StoreError::Busy;
+            return StoreError::Busy(BusyReason::Overloaded);
         };
 
         // While other connections are open, the failure to open one more counts as overload. It
         // must not be reported as `Unreachable`, which could let a request bypass the store.
         let has_open_connections = self.connections.status().size > 0;
         if has_open_connections {
-            StoreError::Busy
-        } else if connect_error.cause == Cause::Unreachable {
-            StoreError::Unreachable(connect_error.message.clone().into())
-        } else {
-            StoreError::Refused(connect_error.message.clone().into())
+            return StoreError::Busy(BusyReason::NoConnection);
         }
+        connect_error.to_store_error()
     }
 
     /// Returns a warning if the server of the latest connection could lose records in a failover.
@@ -247,7 +248,7 @@ impl Pool {
     /// only calls for a retry, and closes the connections if they can no longer write.
     pub(super) fn handle_error_code(&self, code: &str, message: &str) -> StoreError {
         let error = to_store_error(code, message);
-        if let StoreError::Busy = error {
+        if let StoreError::Busy(_) = error {
             return error;
         }
 
@@ -300,22 +301,26 @@ impl Pool {
 fn to_store_error(code: &str, message: &str) -> StoreError {
     let state = SqlState::from_code(code);
     if state == SqlState::LOCK_NOT_AVAILABLE {
-        // Another writer has locked the row, so a retry may succeed.
-        return StoreError::Busy;
+        // Another writer has locked the row or the table, so a retry may succeed.
+        return StoreError::Busy(BusyReason::Locked);
     }
     if state == SqlState::DISK_FULL {
         return StoreError::Suspended(SuspendReason::Full);
     }
 
+    let refused = |cause| StoreError::Refused(Refusal::new(cause, message));
+    if state == SqlState::READ_ONLY_SQL_TRANSACTION {
+        return refused(RefusalCause::ReadOnly);
+    }
+    if state == SqlState::INSUFFICIENT_PRIVILEGE {
+        return refused(RefusalCause::Permission);
+    }
+
     // `Busy` and `Refused` say that the statement had no effect. `Indeterminate` leaves that open.
     match code.get(..2) {
-        Some(SERIALIZATION_FAILURE_OR_DEADLOCK) => StoreError::Busy,
-        Some(
-            INVALID_TRANSACTION_STATE
-            | INVALID_SCHEMA_NAME
-            | MISSING_OBJECT_OR_PRIVILEGE
-            | INSUFFICIENT_RESOURCES,
-        ) => StoreError::Refused(message.into()),
+        Some(SERIALIZATION_FAILURE_OR_DEADLOCK) => StoreError::Busy(BusyReason::Overloaded),
+        Some(INVALID_SCHEMA_NAME | MISSING_OBJECT_OR_PRIVILEGE) => refused(RefusalCause::Unusable),
+        Some(INVALID_TRANSACTION_STATE | INSUFFICIENT_RESOURCES) => refused(RefusalCause::Other),
         // This includes class 08, with which a pooler reports a lost server connection.
         Some(_) | None => StoreError::Indeterminate(message.into()),
     }

@@ -9,7 +9,10 @@ use serde::Deserialize;
 use tokio_postgres::SimpleQueryMessage;
 
 use super::{first_value, unexpected_reply};
-use crate::store::StoreError;
+use crate::store::{
+    StoreError,
+    error::{Refusal, RefusalCause},
+};
 
 const MIN_VERSION: i32 = 14;
 
@@ -17,6 +20,9 @@ const MIN_VERSION: i32 = 14;
 const SCHEMA_VERSION: u32 = 1;
 
 pub(super) const GUIDE: &str = "docs/guides/postgresql.md";
+
+pub(super) const READ_ONLY: &str =
+    "the database is read-only; check `default_transaction_read_only`";
 
 pub(super) const FAILOVER_RISK: &str = "PostgreSQL has no synchronous standby: a failover can lose \
      records, and their retries would execute again";
@@ -221,12 +227,14 @@ impl Server {
     }
 
     /// Returns why writes fail for now, although records can be read.
-    pub(super) fn write_obstacle(&self) -> Option<String> {
+    pub(super) fn write_obstacle(&self) -> Option<Refusal> {
         if self.is_read_only {
-            Some("the database is read-only; check `default_transaction_read_only`".to_owned())
-        } else {
-            self.missing_standby()
+            return Some(Refusal::new(RefusalCause::ReadOnly, READ_ONLY));
         }
+        Some(Refusal::new(
+            RefusalCause::MissingReplicas,
+            self.missing_standby()?,
+        ))
     }
 
     /// Returns a message if fewer standbys are connected than commits wait for. It compares their

@@ -42,11 +42,13 @@ impl Discovered {
 
 fn unreachable_finding(check: &str, error: NodeError) -> Finding {
     let remedy = match error {
-        NodeError::Unreachable(_) | NodeError::NotReady(_) => {
+        NodeError::Unreachable(_) => {
             "check store.url, the network, and that Redis is running and replies within \
              store.timeout"
         }
-        NodeError::Unusable(_) => "check store.url",
+        NodeError::NotReady(_) => "requests with a key get 503 until this ends",
+        // The message names the setting to change.
+        NodeError::Unusable(_) => "",
     };
     Finding::unreachable(check, error.to_string(), remedy)
 }

@@ -17,7 +17,10 @@ use super::{
     setting_warning::SettingWarning,
 };
 use crate::{
-    store::{StoreError, error::Refusal},
+    store::{
+        StoreError,
+        error::{Refusal, RefusalCause},
+    },
     tls,
 };
 
@@ -96,8 +99,8 @@ impl NodeError {
         let text = format!("{context}: {self}");
         match self {
             Self::Unreachable(_) => Self::Unreachable(text),
-            Self::NotReady(_) => Self::NotReady(text.into()),
-            Self::Unusable(_) => Self::Unusable(text.into()),
+            Self::NotReady(refusal) => Self::NotReady(Refusal::new(refusal.cause, text)),
+            Self::Unusable(refusal) => Self::Unusable(Refusal::new(refusal.cause, text)),
         }
     }
 }
@@ -106,14 +109,19 @@ impl From<NodeError> for StoreError {
     fn from(error: NodeError) -> Self {
         match error {
             NodeError::Unreachable(text) => Self::Unreachable(text.into()),
-            NodeError::NotReady(refusal) | NodeError::Unusable(refusal) => Self::Refused(refusal),
+            NodeError::NotReady(refusal) => {
+                Self::Refused(refusal.with_default_cause(RefusalCause::NotReady))
+            }
+            NodeError::Unusable(refusal) => {
+                Self::Refused(refusal.with_default_cause(RefusalCause::Unusable))
+            }
         }
     }
 }
 
 pub(crate) fn classify_error(error: &RedisError, options: &ConnectOptions) -> NodeError {
     if let Some(text) = tls::explain_error(error, "store.tls") {
-        return NodeError::Unusable(text.into());
+        return NodeError::Unusable(Refusal::new(RefusalCause::Login, text));
     }
     if error.kind() == ErrorKind::InvalidClientConfig
         && let Some(symptom) = error.detail()
@@ -137,6 +145,7 @@ pub(crate) fn classify_error(error: &RedisError, options: &ConnectOptions) -> No
 fn missing_permission(refusal: &Refusal, options: &ConnectOptions) -> NodeError {
     NodeError::Unusable(Refusal {
         kind: refusal.kind,
+        cause: refusal.cause,
         message: format!("{refusal}. {}", setuser_hint(options)),
     })
 }

@@ -17,7 +17,7 @@ use crate::store::{
         Row, RowPage,
         listing::{Cursor, MAX_PENDING_IDS, Page, ScanPosition},
     },
-    error::RefusalKind,
+    error::{Refusal, RefusalKind},
 };
 
 const MAX_SCANS_PER_PAGE: usize = 16;
@@ -98,7 +98,7 @@ fn explain_missing_permission(error: StoreError) -> StoreError {
     {
         let text =
             "the Redis user in store.url is not allowed to list keys: run ACL SETUSER <user> +scan";
-        return StoreError::Refused(text.into());
+        return StoreError::Refused(Refusal::new(refusal.cause, text));
     }
     error
 }

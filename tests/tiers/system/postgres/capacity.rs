@@ -1,17 +1,15 @@
 //! `store.max_size`, and a disk that is really full.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-};
+use std::fs;
 
 use super::{expect_unavailable, proxy};
 use crate::support::{
     client::Req,
+    disk::SmallDisk,
     keys::purge,
     metrics::Scrape,
     postgres::PostgresServer,
-    proxy::{Proxy, as_root},
+    proxy::Proxy,
     upstream::{Script, Upstream, incompressible_bytes},
 };
 
@@ -76,30 +74,6 @@ fn estimate_follows_a_mix_of_sizes_and_their_expiry() {
     });
 }
 
-/// A file system in memory, unmounted on drop.
-struct SmallDisk(PathBuf);
-
-impl SmallDisk {
-    fn mount(path: &Path, options: &str) -> Self {
-        fs::create_dir(path).unwrap();
-        let status = as_root("mount")
-            .args(["-t", "tmpfs", "-o", options, "tmpfs"])
-            .arg(path)
-            .status();
-        assert!(
-            status.is_ok_and(|status| status.success()),
-            "mounting a file system needs root, or sudo"
-        );
-        Self(path.to_owned())
-    }
-}
-
-impl Drop for SmallDisk {
-    fn drop(&mut self) {
-        let _ = as_root("umount").arg("--lazy").arg(&self.0).status();
-    }
-}
-
 #[test]
 fn full_disk_stops_new_keys_until_a_large_record_fits() {
     let (postgres, upstream) = (PostgresServer::start(), large_responses());
@@ -108,10 +82,10 @@ fn full_disk_stops_new_keys_until_a_large_record_fits() {
         &postgres.dir().join("disk"),
         &format!("size=8m,uid={owner}"),
     );
-    fs::write(disk.0.join("other"), vec![1; 6 << 20]).unwrap();
+    fs::write(disk.path().join("other"), vec![1; 6 << 20]).unwrap();
     postgres.sql(&format!(
         "CREATE TABLESPACE small OWNER app LOCATION '{}'",
-        disk.0.display()
+        disk.path().display()
     ));
     postgres.sql("ALTER ROLE app SET default_tablespace = small");
     let proxy = proxy(&upstream, &postgres.url()).buffer_responses().start();
@@ -122,6 +96,7 @@ fn full_disk_stops_new_keys_until_a_large_record_fits() {
         .count();
     // Claims are small, and would still fit.
     expect_unavailable(&proxy, &upstream, "new");
+    proxy.wait_log("the cause", |event| event["cause"] == "the store is full");
     // `/readyz` may still give the answer that it cached at startup.
     proxy.wait_not_ready();
     assert!(is_full(&proxy));
@@ -133,7 +108,7 @@ fn full_disk_stops_new_keys_until_a_large_record_fits() {
     assert!(is_full(&proxy) && upstream.executions_total() <= stored + 1);
     send(0).expect(201, "", "replayed");
 
-    fs::remove_file(disk.0.join("other")).unwrap();
+    fs::remove_file(disk.path().join("other")).unwrap();
     proxy.wait_ready();
     proxy.send(&Req::pay("new")).expect(201, "", "executed");
     assert_eq!(

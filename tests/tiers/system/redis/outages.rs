@@ -637,7 +637,7 @@ fn slow_redis_is_named_in_the_log() {
         .expect(503, "store-unavailable", "not-executed");
 
     let line = proxy.wait_log("the 503", |event| event["request_id"] == "slow");
-    assert_eq!(line["cause"], "the store did not confirm the operation");
+    assert_eq!(line["cause"], "the store did not reply");
     proxy.wait_log("the warning", |event| {
         event["level"] == "WARN" && event["record_id"] == line["record_id"]
     });

@@ -24,7 +24,10 @@ use tokio_postgres::{Client, Error, Row, error::Severity};
 use super::{Manager, Params, Pool};
 use crate::store::{
     StoreError,
-    backend::postgres::{connect::Connection, connect_error::describe_error},
+    backend::postgres::{
+        connect::Connection,
+        connect_error::{describe_error, is_network_failure},
+    },
 };
 
 /// How long an abandoned statement may go on before it is cancelled.
@@ -108,7 +111,7 @@ impl Session {
         let rows = match result {
             Ok(Ok(rows)) => rows,
             Ok(Err(error)) => return Err(self.handle_error(&error)),
-            Err(_) => return Err(self.log_indeterminate(format!("no reply within {limit:?}"))),
+            Err(_) => return Err(self.log_no_reply(format!("no reply within {limit:?}"))),
         };
 
         // If the wait for a standby is cancelled, the commit succeeds with a warning. That warning
@@ -128,7 +131,16 @@ impl Session {
                 .pool
                 .handle_error_code(reply.code().code(), reply.message());
         }
+
+        if is_network_failure(error) {
+            return self.log_no_reply(describe_error(error));
+        }
         self.log_indeterminate(describe_error(error))
+    }
+
+    fn log_no_reply(&self, message: String) -> StoreError {
+        self.pool.log_failure(&message);
+        StoreError::no_reply(message)
     }
 
     fn log_indeterminate(&self, message: String) -> StoreError {

@@ -15,7 +15,7 @@ use redis::{ErrorKind, FromRedisValue, RedisError, Value};
 
 use crate::store::{
     StoreError,
-    error::{Refusal, RefusalKind},
+    error::{Refusal, RefusalCause, RefusalKind},
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,12 +57,12 @@ const REFUSAL_CODES: [(&str, &str); 21] = [
     ),
     (
         "NOAUTH",
-        "Redis requires a password: add it to store.url (redis://:PASSWORD@host)",
+        "Redis requires a password: set store.password, or add it to store.url",
     ),
     (
         "WRONGPASS",
-        "Redis rejected the username or password in store.url: correct them, and percent-encode \
-         `/`, `@` and `:`",
+        "Redis rejected the login: correct store.password, or the username or password in \
+         store.url, where `/`, `@` and `:` must be percent-encoded",
     ),
     (
         "NOPERM",
@@ -107,6 +107,8 @@ pub(crate) const UNEXPECTED_CLUSTER_NODE: &str = "this Redis is a cluster node: 
 /// The error for a proxy, or for another implementation of the protocol.
 pub(crate) const NOT_REDIS: &str = "the server is not Redis or Valkey, and is not supported";
 
+const SCRIPT_PERMISSION: &str = "the Redis user in store.url lacks a permission";
+
 const TOO_MANY_CLIENTS: &str = "max number of clients";
 
 /// The `ERR` replies that prove that a command was not applied, as `(start of the text, remedy)`.
@@ -118,15 +120,9 @@ const REFUSAL_PREFIXES: [(&str, &str); 9] = [
         TOO_MANY_CLIENTS,
         "raise maxclients in Redis, or close unused client connections",
     ),
-    (
-        "The user executing the script can't",
-        "the Redis user in store.url lacks a permission",
-    ),
+    ("The user executing the script can't", SCRIPT_PERMISSION),
     // Valkey and newer versions of Redis word a script's missing permission like this.
-    (
-        "ACL failure in script",
-        "the Redis user in store.url lacks a permission",
-    ),
+    ("ACL failure in script", SCRIPT_PERMISSION),
     (
         "unknown command",
         "unsupported command: Redis 7.0 or later with scripting is required",
@@ -158,6 +154,7 @@ pub(crate) fn to_store_error(error: RedisError) -> StoreError {
 
     match to_refusal(&error) {
         Some(refusal) => StoreError::Refused(refusal),
+        None if error.is_io_error() => StoreError::no_reply(error.to_string()),
         None => StoreError::Indeterminate(error.into()),
     }
 }
@@ -186,6 +183,7 @@ pub(in crate::store) fn to_refusal(error: &RedisError) -> Option<Refusal> {
     };
     Some(Refusal {
         kind: refusal_kind(code),
+        cause: refusal_cause(code, detail),
         message,
     })
 }
@@ -201,6 +199,21 @@ fn refusal_kind(code: &str) -> RefusalKind {
         "READONLY" | "MASTERDOWN" => RefusalKind::Demoted,
         "NOSCRIPT" => RefusalKind::UnknownScript,
         _ => RefusalKind::Other,
+    }
+}
+
+fn refusal_cause(code: &str, detail: &str) -> RefusalCause {
+    match code {
+        "NOAUTH" | "WRONGPASS" | "DENIED" => RefusalCause::Login,
+        "NOPERM" => RefusalCause::Permission,
+        "ERR" if remedy_for_detail(detail) == Some(SCRIPT_PERMISSION) => RefusalCause::Permission,
+        "ERR" if detail.starts_with(TOO_MANY_CLIENTS) => RefusalCause::TooManyConnections,
+        "LOADING" | "CLUSTERDOWN" | "BUSY" => RefusalCause::NotReady,
+        "OOM" => RefusalCause::Full,
+        "MISCONF" => RefusalCause::DiskFailure,
+        "READONLY" | "MASTERDOWN" => RefusalCause::ReadOnly,
+        "NOREPLICAS" => RefusalCause::MissingReplicas,
+        _ => RefusalCause::Other,
     }
 }
 
@@ -237,7 +250,7 @@ pub(crate) fn unexpected_reply() -> StoreError {
 }
 
 pub(crate) fn timed_out() -> StoreError {
-    StoreError::Indeterminate("no reply within store.timeout".into())
+    StoreError::no_reply("no reply within store.timeout")
 }
 
 /// Returns whether an error in connecting to a server, or in checking it, points to a wrong

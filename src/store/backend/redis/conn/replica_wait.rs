@@ -36,7 +36,7 @@ use crate::{
             info::info_field,
             partition::{PARTITIONS, Partition},
         },
-        error::Refusal,
+        error::{Refusal, RefusalCause},
     },
     telemetry::LogLimiter,
 };
@@ -79,8 +79,9 @@ impl WaitError {
     fn refusal_of_claims(&self) -> Refusal {
         match self {
             Self::Forbidden(refusal) | Self::ErrorReply(refusal) => refusal.clone(),
-            Self::Unconfirmed(_) | Self::RoleChanged | Self::WrongNode | Self::TimedOut => {
-                self.to_string().into()
+            Self::Unconfirmed(_) => Refusal::new(RefusalCause::MissingReplicas, self.to_string()),
+            Self::RoleChanged | Self::WrongNode | Self::TimedOut => {
+                Refusal::new(RefusalCause::NotReady, self.to_string())
             }
         }
     }

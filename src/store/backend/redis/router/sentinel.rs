@@ -23,6 +23,7 @@ use crate::{
             conn::{connect::ConnectOptions, errors},
             preflight::NodeError,
         },
+        error::{Refusal, RefusalCause},
     },
     tls,
 };
@@ -248,7 +249,8 @@ fn classify_error(error: &RedisError) -> NodeError {
             return NodeError::Unreachable("the Sentinel does not monitor this primary".to_owned());
         }
         Some(_) | None if errors::is_misconfiguration(error) => {
-            "the credentials in store.sentinel_auth were rejected"
+            let text = "the credentials in store.sentinel_auth were rejected";
+            return NodeError::Unusable(Refusal::new(RefusalCause::Login, text));
         }
         Some(_) | None => return NodeError::Unreachable(error.to_string()),
     };

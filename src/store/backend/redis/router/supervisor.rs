@@ -48,7 +48,7 @@ use crate::{
             preflight::{self, NodeError},
             setting_warning::SettingWarning,
         },
-        error::{Refusal, RefusalKind},
+        error::{Refusal, RefusalCause, RefusalKind},
     },
     telemetry::LogLimiter,
 };
@@ -399,7 +399,7 @@ impl Supervisor {
             }
             StoreError::Unreachable(_)
             | StoreError::UnsafeClaim(_)
-            | StoreError::Busy
+            | StoreError::Busy(_)
             | StoreError::Indeterminate(_)
             | StoreError::NotLoaded(_)
             | StoreError::Corrupt(_) => Err(NodeError::Unreachable(error.to_string())),
@@ -513,7 +513,10 @@ impl ConnectionState {
             Self::Down(error) => Err(error.into()),
             // With `store_down = "bypass"`, `Unreachable` lets a request execute unprotected. That
             // error would be premature here, because the attempt to connect may still succeed.
-            Self::Reconnecting => Err(StoreError::Refused("reconnecting to Redis".into())),
+            Self::Reconnecting => Err(StoreError::Refused(Refusal::new(
+                RefusalCause::NotReady,
+                "reconnecting to Redis",
+            ))),
         }
     }
 

@@ -10,7 +10,7 @@ use std::{
 use futures_util::{FutureExt, future::BoxFuture};
 use oncegate::internal::{
     runtime::Phase,
-    store::{Backend, LoadError, StoreError, SuspendReason, Written},
+    store::{Backend, BusyReason, LoadError, StoreError, SuspendReason, Written},
 };
 use oncegate_core::idempotency::WriteKind;
 use tokio::sync::Barrier;
@@ -488,7 +488,7 @@ fn outcome_write_is_repeated_after_every_transient_error() {
     let upstream = Upstream::payments();
     let replies = [
         unreachable(),
-        Err(StoreError::Busy),
+        Err(StoreError::Busy(BusyReason::Overloaded)),
         Err(StoreError::Refused("a test".into())),
         Err(LoadError::MemoryLimit.into()),
         indeterminate(),
