@@ -2,9 +2,11 @@
 
 use std::{
     collections::BTreeMap,
+    error::Error,
     time::{Duration, Instant},
 };
 
+use http::StatusCode;
 use oncegate_core::idempotency::policy::Mode;
 
 use super::{certificates, fd_limit};
@@ -21,10 +23,12 @@ use crate::{
         checks::{id_settings, unresolved},
         open,
     },
-    telemetry::timestamp,
+    telemetry::{log::with_sources, timestamp},
     tls::{ExpiryStatus, Validity},
     upstream::{self, ConnectError, Upstream},
 };
+
+const UNKNOWN_OUTCOMES: &str = "unknown outcomes";
 
 /// The result of [`run_checks`].
 pub(crate) struct CheckResults {
@@ -147,6 +151,12 @@ async fn check_forward_auth(settings: &Settings) -> Vec<Finding> {
                 "make the endpoint answer 401; everyone with that ID shares stored responses, and \
                  can get a false `cancelled`",
             ),
+            Ok(answer) if !has_judged_credential(answer.status) => Finding::warning(
+                check,
+                format!("cannot test {name}: it answered {}", answer.status.as_u16()),
+                "check forward_auth.request, and make the endpoint answer 401 to an invalid \
+                 credential",
+            ),
             Ok(answer) => {
                 let status = answer.status.as_u16();
                 let message = format!("{name} gives no ID to an invented credential ({status})");
@@ -160,6 +170,15 @@ async fn check_forward_auth(settings: &Settings) -> Vec<Finding> {
         });
     }
     findings
+}
+
+/// Returns whether a lookup's `status` is an answer about its credential. Any other may come from a
+/// wrong path, a gateway or a rate limit.
+fn has_judged_credential(status: StatusCode) -> bool {
+    matches!(
+        status.as_u16(),
+        200..=299 | 302 | 303 | 400 | 401 | 403 | 422
+    )
 }
 
 async fn check_lookup_service(url: &str, service: &upstream::Settings) -> Finding {
@@ -267,18 +286,24 @@ fn check_token_file(address: &str, file: &TokenFile) -> Finding {
 }
 
 /// Counts the unknown records in the index of a PostgreSQL or Redis store, which works even if no
-/// instance is running. Returns `None` if the server is unusable, and for the stores that only the
+/// instance is running. Returns `None` for an unused database, and for the stores that only the
 /// running instance can open.
 pub(crate) async fn check_unknown_in_store(settings: &store::Settings) -> Option<Finding> {
+    let unusable = |error: &dyn Error| {
+        let message = format!("cannot be counted: {}", with_sources(error));
+        let remedy = "fix any other problems with the store, and run this command again";
+        Finding::warning(UNKNOWN_OUTCOMES, message, remedy)
+    };
+
     match settings.location {
         Location::Memory | Location::File(_) => return None,
-        Location::Postgres(_) => {
-            // Opening an unused database would create the schema. A database without stored ID
-            // settings has no records to count.
-            let Ok(Some(_)) = open::read_settings(settings).await else {
-                return None;
-            };
-        }
+        // Opening an unused database would create the schema. A database without stored ID settings
+        // has no records to count.
+        Location::Postgres(_) => match open::read_settings(settings).await {
+            Ok(Some(_)) => {}
+            Ok(None) => return None,
+            Err(error) => return Some(unusable(&*error)),
+        },
         Location::Redis(_) | Location::Sentinel(_) | Location::Cluster(_) => {}
     }
 
@@ -288,16 +313,25 @@ pub(crate) async fn check_unknown_in_store(settings: &store::Settings) -> Option
         wait_replicas: 0,
         ..settings.clone()
     };
-    let store = open(&without_replicas).await.ok()?;
+    let store = match open(&without_replicas).await {
+        Ok(store) => store,
+        Err(error) => return Some(unusable(&error)),
+    };
 
-    let counted = unresolved::count(&store).await;
-    Some(describe_unknown_count(counted))
+    Some(match unresolved::try_count(&store).await {
+        Ok(counted) => describe_unknown_count(counted),
+        Err(error) => Finding::error(
+            UNKNOWN_OUTCOMES,
+            format!("cannot be counted: {}", with_sources(&error)),
+            "look for a lock or a high load in the store",
+        ),
+    })
 }
 
 /// Returns the finding about the unknown records, which is a warning if there are any. They are
 /// counted in the store's index, so the count is only a lower bound unless `is_complete` is set.
 pub(crate) fn describe_unknown_count(counted: UnknownCount) -> Finding {
-    let check = "unknown outcomes";
+    let check = UNKNOWN_OUTCOMES;
     let UnknownCount {
         totals,
         is_complete,
@@ -309,10 +343,10 @@ pub(crate) fn describe_unknown_count(counted: UnknownCount) -> Finding {
         return Finding::ok(check, "none");
     }
     if count == 0 {
-        // This is the normal state of a store that has never been used.
-        let message = "none indexed, but the index is not built yet; \
-                       `oncegate keys list --state unknown` checks all records";
-        return Finding::ok(check, message);
+        let message = "none found, but the index is not built yet or could not be read";
+        let remedy = "none is needed for a store that has never been used; otherwise check all \
+                      records with `oncegate keys list --state unknown`";
+        return Finding::warning(check, message, remedy);
     }
 
     let at_least = if is_complete { "" } else { "at least " };

@@ -34,10 +34,10 @@ const LIMITS: Limits = Limits {
 /// Connects to the upstream, and sends each forward-auth endpoint one request with an invented
 /// credential, which must not get an ID. For Redis, checks the version, role,
 /// eviction policy, persistence, replicas, clock, memory and ACL, including on failover candidates.
-/// For PostgreSQL, checks the version, role, fsync, schema, privileges and standbys. For the
+/// For PostgreSQL, checks the version, role, fsync, schema, privileges, locks and standbys. For the
 /// embedded store, checks the file, free space and sync time. Test writes are removed afterwards.
 /// Also checks for two stores behind one address (experimental), and checks certificates, unknown
-/// outcomes and the readiness of a running instance.
+/// outcomes and the readiness of a running instance. A check that cannot run never says "ok".
 ///
 /// Exits with 0 if no check fails, 1 if one does, 69 if the store or upstream is unreachable, and
 /// 78 if the configuration is invalid.
@@ -106,7 +106,7 @@ async fn check_deployment(settings: &Settings) -> Vec<Finding> {
 }
 
 /// Counts unknown records in a shared store, or else from a running instance's metrics. Returns
-/// `None` if both fail.
+/// `None` if there is neither.
 async fn check_unknown_records(settings: &Settings) -> Option<Finding> {
     if let Some(finding) = doctor::check_unknown_in_store(&settings.store).await {
         return Some(finding);
@@ -201,7 +201,12 @@ async fn check_running_instance(settings: &Settings) -> Option<Finding> {
             Finding::error(CHECK, message, remedy)
         }
         Err(RequestError::Connect(_)) => {
-            Finding::ok(CHECK, format!("not running (cannot connect to {address})"))
+            let message = format!("not running (cannot connect to {address})");
+            Finding::warning(
+                CHECK,
+                message,
+                "to check its readiness, start it and run this command again",
+            )
         }
         Err(error) => {
             let message = admin_client::describe_error(&address, &error);

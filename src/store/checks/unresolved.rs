@@ -134,15 +134,21 @@ struct Snapshot {
 
 impl Snapshot {
     async fn read(store: &Store) -> Self {
-        let mut records = BTreeMap::new();
+        let mut snapshot = Self::default();
+        // An error leaves the snapshot incomplete. The store logs its own outages.
+        let _ = snapshot.add_from_index(store).await;
+        snapshot
+    }
+
+    /// Adds the records of each page. Those of earlier pages remain after an error.
+    async fn add_from_index(&mut self, store: &Store) -> Result<(), StoreError> {
         let mut is_index_complete = true;
         let mut cursor = Cursor::Start;
 
         for _ in 0..MAX_PAGES {
             let listing = store.list_unmetered(Selection::Unresolved, &cursor, PAGE_SIZE);
-            // An error or a rejected cursor (`None`) leaves the snapshot incomplete. The store logs
-            // its own outages.
-            let Ok(Some(page)) = listing.await else {
+            // A rejected cursor leaves the snapshot incomplete.
+            let Some(page) = listing.await? else {
                 break;
             };
 
@@ -151,27 +157,21 @@ impl Snapshot {
                 if let Ok(summary) = &listed.summary
                     && let Some(record) = UnknownRecord::new(summary, now)
                 {
-                    records.insert(listed.id, record);
+                    self.records.insert(listed.id, record);
                 }
             }
             is_index_complete &= page.is_complete;
 
             let Some(next) = page.next else {
-                return Self {
-                    records,
-                    is_complete: is_index_complete,
-                };
+                self.is_complete = is_index_complete;
+                break;
             };
             cursor = next;
 
             // The memory store never yields, and this thread may also serve requests.
             tokio::task::yield_now().await;
         }
-
-        Self {
-            records,
-            is_complete: false,
-        }
+        Ok(())
     }
 
     fn count(&self, now: WallMillis) -> UnknownCount {
@@ -218,6 +218,13 @@ pub struct UnknownCount {
 /// Makes one count, independently of the background task.
 pub async fn count(store: &Store) -> UnknownCount {
     Snapshot::read(store).await.count(timestamp::now())
+}
+
+/// Like [`count`], but fails if the store does, instead of returning an incomplete count.
+pub(crate) async fn try_count(store: &Store) -> Result<UnknownCount, StoreError> {
+    let mut snapshot = Snapshot::default();
+    snapshot.add_from_index(store).await?;
+    Ok(snapshot.count(timestamp::now()))
 }
 
 /// Gives access to the background task's latest count.

@@ -3,6 +3,7 @@
 mod batches;
 mod capacity;
 mod connections;
+mod locks;
 mod outages;
 mod replication;
 mod schema;

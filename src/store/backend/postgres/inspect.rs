@@ -6,10 +6,13 @@ use std::{
     time::{Duration, Instant},
 };
 
+use tokio::time::timeout;
+use tokio_postgres::Client;
+
 use super::{
     connect::{Connection, Connector, Schema},
-    connect_error::ConnectError,
-    open_error,
+    connect_error::{ConnectError, describe_error},
+    first_value, open_error,
     pool::Pool,
     server::{FAILOVER_REMEDY, FAILOVER_RISK, GUIDE, Server},
 };
@@ -21,13 +24,33 @@ use crate::{
     tls::Verification,
 };
 
+/// Describes a lock on one of oncegate's tables that blocks writes, if there is one. A session that
+/// waits for such a lock counts too, because writes queue behind it.
+const FIND_LOCK: &str = "
+    SET LOCAL search_path = pg_catalog, pg_temp;
+
+    SELECT format(
+        '%s %s a lock on oncegate.%s (%s)',
+        coalesce('process ' || l.pid, 'a prepared transaction'),
+        CASE WHEN l.granted THEN 'holds' ELSE 'waits for' END,
+        c.relname,
+        l.mode
+    )
+    FROM pg_locks l
+    JOIN pg_database d ON d.oid = l.database AND d.datname = current_database()
+    JOIN pg_class c ON c.oid = l.relation AND c.relname IN ('records', 'settings')
+    JOIN pg_namespace n ON n.oid = c.relnamespace AND n.nspname = 'oncegate'
+    WHERE l.mode IN ('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock')
+    ORDER BY l.granted DESC
+    LIMIT 1";
+
 pub(in crate::store) async fn inspect(
     settings: &Settings,
     address: &PostgresAddress,
 ) -> Vec<Finding> {
     let started = Instant::now();
-    let server = match connect(settings, address).await {
-        Ok(connection) => connection.server,
+    let Connection { login, server } = match connect(settings, address).await {
+        Ok(connection) => connection,
         Err(error) if error.is_transient() => {
             return vec![Finding::unreachable(
                 "store",
@@ -42,6 +65,7 @@ pub(in crate::store) async fn inspect(
     let mut findings = vec![
         check_server(&server, connect_time),
         check_schema(&server),
+        check_locks(&login.client, settings.timeout).await,
         check_replication(&server, address),
     ];
     findings.extend(check_tls(settings, address));
@@ -111,6 +135,28 @@ fn check_schema(server: &Server) -> Finding {
 
     let version = server.schema_versions().unwrap_or_default().version;
     Finding::ok(check, format!("version {version}"))
+}
+
+/// The other checks miss a lock, because they read only catalogs, and some locks allow reads.
+async fn check_locks(client: &Client, limit: Duration) -> Finding {
+    let check = "store locks";
+    let not_checked = |reason| {
+        let remedy = "check the server's load, and that the role may read pg_locks";
+        Finding::warning(check, format!("cannot be checked: {reason}"), remedy)
+    };
+
+    let reply = match timeout(limit, client.simple_query(FIND_LOCK)).await {
+        Ok(Ok(reply)) => reply,
+        Ok(Err(error)) => return not_checked(describe_error(&error)),
+        Err(_) => return not_checked(format!("no reply within {limit:?}")),
+    };
+    let Some(lock) = first_value(&reply) else {
+        return Finding::ok(check, "no table is locked");
+    };
+
+    let remedy = "requests with a key get 503 until the lock ends: find the job, such as VACUUM \
+                  FULL or REINDEX, in pg_stat_activity, and wait for it or cancel it";
+    Finding::error(check, lock, remedy)
 }
 
 fn check_replication(server: &Server, address: &PostgresAddress) -> Finding {

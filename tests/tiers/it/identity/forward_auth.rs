@@ -369,7 +369,8 @@ fn doctor_fails_if_an_invented_credential_gets_an_id() {
         (200, r#"{"user":"guest"}"#, (1, "fail")),
         (200, r#"{"id":null}"#, (0, "ok")),
         (401, r#"{"id":0}"#, (0, "ok")),
-        (500, "", (0, "ok")),
+        (404, "", (0, "warn")),
+        (500, "", (0, "warn")),
     ] {
         upstream.set_script(respond(status, body));
         let (code, rows) = doctor(&proxy.config.file());
@@ -387,5 +388,5 @@ fn doctor_fails_if_an_invented_credential_gets_an_id() {
                 .starts_with("Bearer ")
         );
     }
-    assert_eq!((lookups(&upstream), upstream.requests().len()), (5, 5));
+    assert_eq!((lookups(&upstream), upstream.requests().len()), (6, 6));
 }

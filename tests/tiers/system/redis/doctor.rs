@@ -160,6 +160,21 @@ fn missing_append_only_file_gets_one_warning() {
     );
 }
 
+#[test]
+fn checks_that_cannot_run_do_not_pass() {
+    let (redis, upstream) = (RedisServer::start(), Upstream::payments());
+    let rules = ["on", ">pw", "~*", "+@all", "-zrange", "-zinter", "-zunion"];
+    redis.command(&[&["ACL", "SETUSER", "proxy"], &rules[..]].concat());
+    let config = Proxy::builder(&upstream).store(&redis.url().replace("://", "://proxy:pw@"));
+
+    let (code, rows) = write_config_and_run_doctor(&config);
+
+    assert_eq!(code, 0, "{rows:?}");
+    for check in ["unknown outcomes", "instance"] {
+        assert_eq!(check_status(&rows, check), "warn", "{rows:?}");
+    }
+}
+
 /// Returns the commands granted with `+command` in an `ACL SETUSER` line.
 fn allowed_commands(line: &str) -> BTreeSet<String> {
     line.split(' ')

@@ -198,14 +198,14 @@ impl<'a> NodeInspector<'a> {
     /// the preflight checks have passed.
     fn eviction(&self, info: &str) -> Finding {
         let check = self.check_name("eviction");
-        match preflight::eviction_policy(info) {
-            Some(policy) => Finding::ok(check, policy),
-            None if self.options.assume_noeviction => Finding::ok(
-                check,
-                "not reported; assumed to be noeviction (store.assume_noeviction)",
-            ),
-            None => Finding::warning(check, "not reported", "check your provider's settings"),
-        }
+        let message = match preflight::eviction_policy(info) {
+            Some(policy) => return Finding::ok(check, policy),
+            None if self.options.assume_noeviction => {
+                "not reported; assumed to be noeviction (store.assume_noeviction)"
+            }
+            None => "not reported",
+        };
+        Finding::warning(check, message, "check your provider's settings")
     }
 
     async fn persistence(&self, info: &str, connection: &MultiplexedConnection) -> Finding {
