@@ -360,6 +360,7 @@ async fn overview(
 async fn report(State(admin): State<Arc<Admin>>) -> Json<Report> {
     let refusal = admin.readiness_check.store_reason().await;
     let store_problems = [
+        problems::out_of_descriptors(),
         refusal.map(problems::store_unavailable),
         problems::data_loss(admin.store.last_data_loss(), timestamp::now()),
         problems::unresolved(admin.unknown.get()),

@@ -399,7 +399,9 @@ impl Upstream {
         };
 
         let result = connecting.await;
-        self.set_unreachable(result.is_err());
+        if !result.as_ref().is_err_and(ConnectError::is_local) {
+            self.set_unreachable(result.is_err());
+        }
 
         // The address may have gone down while this request was connecting.
         let connection = result?;
@@ -409,7 +411,8 @@ impl Upstream {
         Ok(connection)
     }
 
-    /// Returns whether the latest [`checkout`](Self::checkout) failed.
+    /// Returns whether the latest [`checkout`](Self::checkout) failed. One that lacked a file
+    /// descriptor does not count.
     pub(crate) fn is_unreachable(&self) -> bool {
         self.is_unreachable.load(Relaxed)
     }
@@ -631,6 +634,7 @@ fn record_reachability(
 
     match result {
         Ok(_) => endpoint.passive_health.record_reachable(),
+        Err(error) if error.is_local() => {}
         Err(error) => endpoint
             .passive_health
             .record_unreachable(error, Instant::now()),

@@ -1,4 +1,4 @@
-//! The report's findings that concern the store.
+//! The report's findings that concern the store and the process.
 
 use std::time::Duration;
 
@@ -7,6 +7,7 @@ use oncegate_core::idempotency::WallMillis;
 use super::readiness::NotReady;
 use crate::{
     report::{Finding, INCIDENT_PERIOD},
+    runtime::descriptors,
     store::checks::unresolved::UnknownCount,
     telemetry::timestamp,
 };
@@ -14,6 +15,22 @@ use crate::{
 /// How long a probe or a late response has to resolve an unknown outcome. The alert
 /// `OncegateOutcomeUnknown` waits as long.
 const MAX_UNKNOWN_AGE: Duration = Duration::from_secs(15 * 60);
+
+/// How long a lack of file descriptors remains a problem. The report itself needs one, so it can be
+/// fetched only once some are free again.
+const EXHAUSTION_PERIOD: Duration = Duration::from_secs(15 * 60);
+
+pub(super) fn out_of_descriptors() -> Option<Finding> {
+    let elapsed = descriptors::time_since_exhaustion().filter(|time| *time <= EXHAUSTION_PERIOD)?;
+
+    let ago = elapsed.as_secs();
+    let limit = descriptors::limit().map_or("that of the system".to_owned(), |max| max.to_string());
+    let message = format!(
+        "oncegate ran out of file descriptors {ago} s ago, and could not accept or open \
+         connections; its limit is {limit}"
+    );
+    Some(Finding::new("out-of-descriptors", message).remedy(descriptors::REMEDY))
+}
 
 pub(super) fn store_unavailable(reason: NotReady) -> Finding {
     let message = format!("new keys are refused ({})", reason.description());

@@ -22,8 +22,11 @@ use tokio::{
 use super::error::ApiError;
 use crate::{
     jwt::{self, Verifier},
-    runtime::shutdown::{Phase, Shutdown},
-    store::{Store, StoreError, checks::suspension::SuspendReason},
+    runtime::{
+        descriptors,
+        shutdown::{Phase, Shutdown},
+    },
+    store::{BusyReason, Store, StoreError, checks::suspension::SuspendReason},
     telemetry::log::with_sources,
 };
 
@@ -47,6 +50,7 @@ const SHARED_SUSPENSIONS: [SuspendReason; 3] = [
 pub(super) enum NotReady {
     Draining,
     StoreUnreachable,
+    NoDescriptorForStore,
     StoreRefused,
     StoreNoResponse,
     Suspended(SuspendReason),
@@ -60,6 +64,7 @@ impl NotReady {
         match self {
             Self::Draining => "draining",
             Self::StoreUnreachable => "store: unreachable",
+            Self::NoDescriptorForStore => "store: oncegate is out of file descriptors",
             Self::StoreRefused => "store: refused",
             Self::StoreNoResponse => "store: no response",
             Self::Suspended(reason) => reason.description(),
@@ -233,6 +238,11 @@ fn log_change(reply: Result<Result<(), StoreError>, Elapsed>, previous: Option<P
 
 fn not_ready_reason(error: &StoreError) -> NotReady {
     match error {
+        StoreError::Unreachable(_) | StoreError::Busy(BusyReason::NoConnection)
+            if descriptors::are_exhausted() =>
+        {
+            NotReady::NoDescriptorForStore
+        }
         StoreError::Unreachable(_) => NotReady::StoreUnreachable,
         // `Corrupt` and `NotLoaded` never result from a ping. They only make the match exhaustive.
         StoreError::Refused(_)

@@ -38,7 +38,11 @@ use tokio::{
 use tokio_util::task::TaskTracker;
 
 use super::{auth::Auth, error::ApiError};
-use crate::{BoxError, telemetry::log::with_sources};
+use crate::{
+    BoxError,
+    runtime::descriptors,
+    telemetry::{LogLimiter, log::with_sources},
+};
 
 const MAX_CONNECTIONS: usize = 64;
 
@@ -86,6 +90,7 @@ async fn accept(listener: TcpListener, router: Router, auth: Arc<Auth>, tracker:
     let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     // This lists the open connections, oldest first.
     let mut open: Vec<Weak<Connection>> = Vec::new();
+    let error_log = LogLimiter::<60>::new();
 
     loop {
         let (stream, peer) = match listener.accept().await {
@@ -93,10 +98,13 @@ async fn accept(listener: TcpListener, router: Router, auth: Arc<Auth>, tracker:
             Err(error) => {
                 // Usually the process is temporarily out of file descriptors, so retrying at once
                 // would be a busy loop.
-                tracing::warn!(
-                    error = with_sources(&error),
-                    "failed to accept an admin connection"
-                );
+                descriptors::observe(&error);
+                if error_log.allow() {
+                    tracing::warn!(
+                        error = with_sources(&error),
+                        "failed to accept an admin connection (logged once per minute)"
+                    );
+                }
                 sleep(ACCEPT_BACKOFF).await;
                 continue;
             }

@@ -18,6 +18,7 @@ use crate::{
     admin::token_file::{TokenFile, TokenFileError},
     config::Settings,
     proxy::protect::forward_auth::look_up_stranger,
+    runtime::descriptors,
     store::{
         self, Location,
         checks::{id_settings, unresolved},
@@ -204,6 +205,7 @@ fn describe_lookup_error(error: &ConnectError) -> String {
             format!("cannot connect to the upstream (probe.upstream): {cause}")
         }
         ConnectError::ConnectTimeout
+        | ConnectError::NoDescriptor(_)
         | ConnectError::Down
         | ConnectError::Handshake(_)
         | ConnectError::Tls(_)
@@ -238,9 +240,7 @@ fn check_fd_limit(settings: &Settings) -> Finding {
     let needed = fd_limit::needed(settings);
     if allowed < needed {
         let message = format!("limit is {allowed}, but up to {needed} may be needed");
-        let remedy = "raise the limit (ulimit -n, or LimitNOFILE for systemd) or lower \
-                      server.max_connections";
-        return Finding::warning(check, message, remedy);
+        return Finding::warning(check, message, descriptors::REMEDY);
     }
 
     Finding::ok(check, format!("limit is {allowed}, up to {needed} needed"))

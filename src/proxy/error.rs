@@ -23,7 +23,7 @@ use super::{
     },
     request::{RequestContext, validate::ProtocolError},
 };
-use crate::telemetry::metrics::RequestOutcome;
+use crate::{runtime::descriptors, telemetry::metrics::RequestOutcome};
 
 /// Why a routed request gets a problem document instead of an upstream or stored response.
 #[derive(Debug, derive_more::From)]
@@ -172,7 +172,9 @@ impl ProxyError {
                  required to replay it could not be completed. This request was not executed; \
                  retry with the same key.",
             )
-            .with_cause("the `replay.authorize` request failed"),
+            .with_cause(descriptors::exhausted_or(
+                "the `replay.authorize` request failed",
+            )),
             Self::AuthorizationTimedOut => Problem::new(
                 ProblemType::UpstreamTimeout,
                 "A response is stored for this idempotency key, but the authorization check \

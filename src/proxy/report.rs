@@ -15,7 +15,7 @@ use oncegate_core::{
 use super::{ConfigSnapshot, Proxy};
 use crate::{
     report::{ALL_OFF, ALL_OFF_REMEDY, Finding, Report, RouteReport, requests},
-    runtime::boot_time::BootTime,
+    runtime::{boot_time::BootTime, descriptors},
     telemetry::timestamp,
     upstream::Upstream,
 };
@@ -135,6 +135,11 @@ fn upstream_notes(upstream: &Upstream) -> Vec<Finding> {
         }
         return notes;
     };
+
+    // The checks then fail whatever the state of the API, and the report has that as a problem.
+    if descriptors::are_exhausted() {
+        return notes;
+    }
 
     if availability.is_outage() {
         notes.push(unreachable(

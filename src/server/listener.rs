@@ -27,7 +27,7 @@ use super::{
 };
 use crate::{
     proxy::ListenAddress,
-    runtime::{shutdown::Phase, workers::Workers},
+    runtime::{descriptors, shutdown::Phase, workers::Workers},
     sys::limit_unsent_bytes,
     telemetry::LogLimiter,
 };
@@ -188,11 +188,12 @@ impl Server {
                 // Usually the process is out of file descriptors. The backoff gives other
                 // connections time to close.
                 Err(error) => {
+                    descriptors::observe(&error);
                     if error_log.allow() {
                         tracing::warn!(
                             %error,
-                            "failed to accept a connection; raise the open file limit or lower \
-                             server.max_connections (logged once per minute)"
+                            "failed to accept a connection; {} (logged once per minute)",
+                            descriptors::REMEDY
                         );
                     }
                     sleep(ACCEPT_BACKOFF).await;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use oncegate_core::idempotency::{protocol::decide::StoreFailure, record::codec::DecodeError};
 
 use super::checks::suspension::SuspendReason;
-use crate::{BoxError, telemetry::metrics::StoreErrorKind};
+use crate::{BoxError, runtime::descriptors, telemetry::metrics::StoreErrorKind};
 
 /// A failed store operation. Only `Indeterminate` and `UnsafeClaim` can have changed a record.
 #[derive(Debug, thiserror::Error)]
@@ -94,7 +94,10 @@ impl StoreError {
             Self::Refused(refusal) => refusal.cause.as_str(),
             Self::Frozen(_) => "the embedded store has failed, and needs a restart",
             Self::Suspended(reason) | Self::UnsafeClaim(reason) => reason.logged_cause(),
-            Self::Busy(reason) => reason.as_str(),
+            Self::Busy(reason @ BusyReason::NoConnection) => {
+                descriptors::exhausted_or(reason.as_str())
+            }
+            Self::Busy(reason @ (BusyReason::Overloaded | BusyReason::Locked)) => reason.as_str(),
             Self::Indeterminate(source) if source.is::<NoReply>() => "the store did not reply",
             // `for_existing_record` wraps the error that has the cause.
             Self::Indeterminate(source) => source.downcast_ref().map_or(
@@ -109,7 +112,7 @@ impl StoreError {
 
     /// Returns the [`logged_cause`](Self::logged_cause) of [`Self::Unreachable`].
     pub(crate) fn unreachable_cause() -> &'static str {
-        "the store is unreachable"
+        descriptors::exhausted_or("the store is unreachable")
     }
 
     /// Returns the error's category, which determines how the proxy handles a request whose key

@@ -79,7 +79,7 @@ async fn connect_tcp(endpoint: &Endpoint) -> Result<TcpStream, ConnectError> {
 
     let stream = local_ports::connect(address)
         .await
-        .map_err(ConnectError::Connect)?;
+        .map_err(ConnectError::from_io)?;
     set_socket_options(&stream);
     Ok(stream)
 }
@@ -114,7 +114,7 @@ async fn connect_unix(path: &Path) -> Result<UnixStream, ConnectError> {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 sleep(BACKLOG_RETRY_DELAY).await;
             }
-            result => return result.map_err(ConnectError::Connect),
+            result => return result.map_err(ConnectError::from_io),
         }
     }
 }

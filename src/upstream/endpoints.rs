@@ -24,6 +24,7 @@ use tokio::{net::lookup_host, sync::watch};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{ConnectError, Endpoint, Settings, Target, passive_health::SkipState};
+use crate::runtime::descriptors;
 
 /// The time between DNS lookups. The system resolver does not report the TTL of its answers.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
@@ -245,6 +246,7 @@ impl Table {
                     None
                 }
                 Err(error) => {
+                    descriptors::observe(&error);
                     if !has_lookup_failed {
                         tracing::warn!(
                             url = %target,

@@ -5,7 +5,7 @@ use std::{error::Error, io, iter};
 use http::Request;
 
 use super::RequestBody;
-use crate::BoxError;
+use crate::{BoxError, runtime::descriptors};
 
 /// How much of a failed request the upstream may have received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,9 +41,12 @@ pub enum ConnectError {
     /// The DNS lookup failed.
     #[error("cannot resolve the upstream (upstream.url): {0}")]
     Resolve(String),
-    /// The connection was refused, the host was unreachable, or no socket could be created.
+    /// The connection was refused, or the host was unreachable.
     #[error("cannot connect to the upstream (upstream.url): {0}")]
     Connect(#[source] io::Error),
+    /// No socket could be created, which says nothing about the upstream.
+    #[error("{}: {}", descriptors::EXHAUSTED, .0)]
+    NoDescriptor(#[source] io::Error),
     /// `connect_timeout` expired.
     #[error("timed out connecting to the upstream (upstream.connect_timeout)")]
     ConnectTimeout,
@@ -89,16 +92,40 @@ fn known_cause(error: &(dyn Error + 'static)) -> Option<&'static str> {
 }
 
 impl ConnectError {
+    /// Converts the `error` of opening a socket.
+    pub(super) fn from_io(error: io::Error) -> Self {
+        descriptors::observe(&error);
+        if descriptors::is_exhaustion(&error) {
+            return Self::NoDescriptor(error);
+        }
+        Self::Connect(error)
+    }
+
+    /// Returns whether the failure is oncegate's own, because it has no file descriptor left.
+    pub(super) fn is_local(&self) -> bool {
+        match self {
+            Self::NoDescriptor(_) => true,
+            // DNS lookups and health checks need descriptors too.
+            Self::Resolve(_) | Self::Down => descriptors::are_exhausted(),
+            Self::Connect(_)
+            | Self::ConnectTimeout
+            | Self::Handshake(_)
+            | Self::Tls(_)
+            | Self::NotHttp2 => false,
+        }
+    }
+
     /// Returns the `cause` for the access log.
     pub(crate) fn logged_cause(&self) -> &'static str {
         match self {
-            Self::Resolve(_) => "the DNS lookup failed",
+            Self::NoDescriptor(_) => descriptors::EXHAUSTED,
+            Self::Resolve(_) => descriptors::exhausted_or("the DNS lookup failed"),
             Self::Connect(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
                 "the connection was refused"
             }
             Self::Connect(_) => "connecting failed",
             Self::ConnectTimeout => "no connection within `connect_timeout`",
-            Self::Down => "no address is up",
+            Self::Down => descriptors::exhausted_or("no address is up"),
             Self::Handshake(_) => "the HTTP handshake failed",
             Self::Tls(_) => "the TLS handshake failed",
             Self::NotHttp2 => "the upstream does not support HTTP/2",

@@ -654,12 +654,12 @@ impl Proxy {
         peak.trim_end_matches("kB").trim().parse::<u64>().unwrap() * 1024
     }
 
-    /// Sets the file descriptor limit of the running process.
+    /// Sets the soft file descriptor limit of the running process, so it can be raised again.
     pub fn limit_descriptors(&self, max: u64) {
         let pid = Pid::from_raw(i32::try_from(self.child.id()).unwrap());
         let limit = rustix::process::Rlimit {
             current: Some(max),
-            maximum: Some(max),
+            ..rustix::process::getrlimit(rustix::process::Resource::Nofile)
         };
         rustix::process::prlimit(pid, rustix::process::Resource::Nofile, limit).unwrap();
     }

@@ -1,6 +1,7 @@
 //! Resource limits under heavy load. These tests run one at a time.
 
 mod concurrent_duplicates;
+mod descriptors;
 mod hostile_bodies;
 mod hostile_connections;
 mod keys_list;

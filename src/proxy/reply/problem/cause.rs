@@ -12,7 +12,10 @@ use oncegate_core::{
 };
 
 use super::detail;
-use crate::proxy::request::{RequestContext, is_unread_key_header};
+use crate::{
+    proxy::request::{RequestContext, is_unread_key_header},
+    runtime::descriptors,
+};
 
 pub(crate) const RESPONSE_TIMEOUT: &str = "no response within `response_timeout`";
 pub(crate) const UPLOAD_STALLED: &str = "the client's upload stalled";
@@ -33,8 +36,10 @@ pub(super) fn rejection(
         Rejection::IdentityUnavailable => {
             match (&policy.scope.forward_auth, policy.scope.requires_jwt()) {
                 (None, _) => "the JWT keys are unavailable",
-                (Some(_), false) => "the forward-auth request failed",
-                (Some(_), true) => "the JWT keys are unavailable, or forward-auth failed",
+                (Some(_), false) => descriptors::exhausted_or("the forward-auth request failed"),
+                (Some(_), true) => descriptors::exhausted_or(
+                    "the JWT keys are unavailable, or forward-auth failed",
+                ),
             }
         }
         Rejection::RequestInvalid(reason) => detail::invalid_request(*reason),
@@ -45,7 +50,9 @@ pub(super) fn rejection(
         Rejection::StoreUnavailable => "a store operation failed",
         Rejection::TooManyConflicts => "the record changed during every claim attempt",
         Rejection::RecordDisappeared => "the record disappeared",
-        Rejection::UpstreamUnreachable => "no address is up and accepts the request",
+        Rejection::UpstreamUnreachable => {
+            descriptors::exhausted_or("no address is up and accepts the request")
+        }
         Rejection::Overloaded(limit) => overloaded(*limit),
         Rejection::CallerChanged
         | Rejection::RequestTimeout

@@ -8,6 +8,7 @@ use tokio_postgres::{
 };
 
 use crate::{
+    runtime::descriptors,
     store::{
         StoreError,
         error::{Refusal, RefusalCause},
@@ -88,6 +89,9 @@ impl ConnectError {
 }
 
 pub(super) fn classify(error: &Error) -> ConnectError {
+    if let Some(cause) = error.source().and_then(|source| source.downcast_ref()) {
+        descriptors::observe(cause);
+    }
     if let Some(advice) = tls::explain_error(error, "store.tls") {
         return ConnectError::new(Cause::Rejected, advice);
     }

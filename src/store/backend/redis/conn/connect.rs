@@ -5,6 +5,7 @@
 
 use std::{io, net::IpAddr, sync::Arc, time::Duration};
 
+use futures_util::TryFutureExt;
 use redis::{
     AsyncConnectionConfig, Cmd, FromRedisValue, RedisConnectionInfo, RedisError,
     aio::MultiplexedConnection, cmd,
@@ -22,6 +23,7 @@ use super::{
     errors::{TopologyKind, is_misconfiguration, not_redis, was_dropped},
 };
 use crate::{
+    runtime::descriptors,
     store::{
         CredentialSource, Credentials, Location, RedisEndpoint, Settings,
         checks::address::AddressCheck,
@@ -216,14 +218,14 @@ async fn dial(
     let (host, port) = match endpoint {
         RedisEndpoint::Tcp(host, port) | RedisEndpoint::Tls(host, port) => (host.as_str(), *port),
         RedisEndpoint::Unix(path) => {
-            let stream = with_timeout(options.timeout, UnixStream::connect(path)).await?;
+            let stream = open_socket(options, UnixStream::connect(path)).await?;
             return Ok(Box::new(stream));
         }
     };
 
     let stream = match options.ip {
-        Some(ip) => with_timeout(options.timeout, TcpStream::connect((ip, port))).await?,
-        None => with_timeout(options.timeout, TcpStream::connect((host, port))).await?,
+        Some(ip) => open_socket(options, TcpStream::connect((ip, port))).await?,
+        None => open_socket(options, TcpStream::connect((host, port))).await?,
     };
     set_socket_options(&stream)?;
     let Some(tls) = &options.tls else {
@@ -239,6 +241,17 @@ async fn dial(
     // The handshake needs extra time for its round trips and cryptography.
     let encrypted = with_timeout(options.timeout * 4, handshake).await?;
     Ok(Box::new(encrypted))
+}
+
+async fn open_socket<S>(
+    options: &ConnectOptions,
+    connecting: impl Future<Output = io::Result<S>>,
+) -> Result<S, RedisError> {
+    with_timeout(
+        options.timeout,
+        connecting.inspect_err(descriptors::observe),
+    )
+    .await
 }
 
 fn set_socket_options(stream: &TcpStream) -> io::Result<()> {
