@@ -179,7 +179,7 @@ fn unevaluated_text(stats: &ShadowStats) -> String {
     }
     if stats.not_observed > 0 {
         let count = requests(stats.not_observed);
-        let causes = "store slow or unavailable, or too many concurrent requests";
+        let causes = "the store or the lookup of the caller failed, or there were too many";
         text += &format!("  {count} could not be evaluated ({causes})\n");
     }
     text

@@ -97,7 +97,7 @@ pub(crate) struct AccessLog {
     pub(super) outcome: RequestOutcome,
     idempotency_status: Option<IdempotencyStatus>,
     problem: Option<&'static str>,
-    /// Why the request has its `problem` or, without one, why it is unprotected.
+    /// Why the request has its `problem` or, without one, why it is unprotected or denied.
     pub(super) cause: Option<&'static str>,
     /// Time since the request's existing record was last written.
     pub(super) age: Option<Duration>,

@@ -69,6 +69,7 @@ pub(super) async fn protect(
         match identify(context, route, &wait.destination(upstream), access).await {
             Ok(Identified::Caller(caller)) => break caller,
             Ok(Identified::Denied(response)) => {
+                access.cause = Some("the API denied the `forward-auth` request");
                 return Ok(Box::pin(deny(context, *response, upload)).await);
             }
             Ok(Identified::LoggedOut(logged_out)) => return Err(logged_out.into()),

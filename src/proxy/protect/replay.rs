@@ -56,7 +56,10 @@ pub(super) async fn replay(
     if let Some(endpoint) = &route.policy.replay.authorize {
         match Box::pin(authorize_when_up(context, route, endpoint, wait, access)).await? {
             Authorization::Granted => {}
-            Authorization::Denied(denial) => return Ok(denial),
+            Authorization::Denied(denial) => {
+                access.cause = Some("the API denied the `replay.authorize` request");
+                return Ok(denial);
+            }
         }
     }
 

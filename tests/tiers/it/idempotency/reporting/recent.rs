@@ -111,7 +111,7 @@ fn refused_lookups_are_shown() {
     assert_starts_with(
         &proxy,
         "In the last 15 minutes, 0 of 6 protected requests got a 2xx. The others:\n     \
-         6  pay  401 not-executed",
+         6  pay  401 not-executed: the API denied the `forward-auth` request  last ",
     );
     assert_failing(&proxy, false);
     assert_eq!(upstream.executions_total(), 0);
