@@ -434,7 +434,7 @@ const scenarios = {
     await waitForText(page, "2 requests got a server error that was stored");
     await waitForText(page, "Executed2Server errors2");
     await screenshot(page, "server-errors-note");
-    await goTo(page, "Records");
+    await page.goto(new URL("#errors", page.url()).href);
     await chooseView(page, "All");
     await page.getByLabel("Search").fill("order-1");
     await waitForText(page, "Choose Search");
