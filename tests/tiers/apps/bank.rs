@@ -3,15 +3,13 @@
 use std::{
     io::{BufRead, BufReader, Write},
     net::SocketAddr,
-    os::unix::process::CommandExt,
     process::{Child, Command, Stdio},
     sync::Mutex,
 };
 
-use rustix::process::{Pid, Signal, kill_process_group};
-
 use crate::{
     faults::{App, Lock, wait_until_up},
+    process_group::ProcessGroup,
     support::{http1::Address, port::ReservedPort, postgres::PostgresServer},
     tools,
 };
@@ -20,7 +18,7 @@ use crate::{
 pub(crate) struct Bank {
     database: PostgresServer,
     port: ReservedPort,
-    process: Mutex<Option<Gunicorn>>,
+    process: Mutex<Option<ProcessGroup>>,
 }
 
 impl Bank {
@@ -55,8 +53,8 @@ impl App for Bank {
         let mut process = self.process.lock().unwrap();
         *process = None;
         while_down();
-        let mut gunicorn = Gunicorn::command("bank", self.port.address);
-        *process = Some(Gunicorn::start(
+        let mut gunicorn = gunicorn("bank", self.port.address);
+        *process = Some(ProcessGroup::start(
             gunicorn.env("BANK_DATABASE_PORT", self.database.port().to_string()),
         ));
         wait_until_up(&self.address(), || "gunicorn did not start".to_owned());
@@ -93,37 +91,21 @@ impl App for Bank {
     }
 }
 
-/// gunicorn and its worker, killed with SIGKILL on drop.
-pub(crate) struct Gunicorn(Child);
-
-impl Gunicorn {
-    /// Returns the command that serves `module`, which is in this directory.
-    pub(crate) fn command(module: &str, address: SocketAddr) -> Command {
-        let mut command = tools::python();
-        command
-            .args([
-                "-m",
-                "gunicorn",
-                module,
-                "--chdir=../apps",
-                "--threads=4",
-                "--timeout=0",
-                "--no-control-socket",
-            ])
-            .args(["--log-level=critical", "--bind", &address.to_string()]);
-        command
-    }
-
-    pub(crate) fn start(command: &mut Command) -> Self {
-        Self(command.process_group(0).spawn().unwrap())
-    }
-}
-
-impl Drop for Gunicorn {
-    fn drop(&mut self) {
-        let _ = kill_process_group(Pid::from_child(&self.0), Signal::KILL);
-        let _ = self.0.wait();
-    }
+/// Returns the command that serves `module`, which is in this directory.
+pub(crate) fn gunicorn(module: &str, address: SocketAddr) -> Command {
+    let mut command = tools::python();
+    command
+        .args([
+            "-m",
+            "gunicorn",
+            module,
+            "--chdir=../apps",
+            "--threads=4",
+            "--timeout=0",
+            "--no-control-socket",
+        ])
+        .args(["--log-level=critical", "--bind", &address.to_string()]);
+    command
 }
 
 /// psql in a transaction, which ends on drop.

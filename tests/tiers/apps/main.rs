@@ -19,6 +19,7 @@ mod tools;
 mod bank;
 mod browser;
 mod faults;
+mod process_group;
 mod redmine;
 mod single_url;
 

@@ -12,8 +12,9 @@ use tempfile::TempDir;
 
 use crate::{
     ARRIVAL_INTERVAL, Deployment, GIVE_UP_AFTER, OPERATIONS,
-    bank::Gunicorn,
+    bank::gunicorn,
     faults::{App, Lock, START_TIMEOUT, wait_until_up},
+    process_group::ProcessGroup,
     send_with_retries,
     server::Server,
     support::{
@@ -28,7 +29,7 @@ use crate::{
 
 /// A Python application on SQLite, killed on drop.
 struct Service {
-    process: Mutex<Option<Gunicorn>>,
+    process: Mutex<Option<ProcessGroup>>,
     module: &'static str,
     port: ReservedPort,
     dir: TempDir,
@@ -64,7 +65,7 @@ impl Service {
     }
 
     fn gunicorn(&self, module: &str, address: SocketAddr) -> Command {
-        let mut command = Gunicorn::command(module, address);
+        let mut command = gunicorn(module, address);
         command.env("APP_DATABASE", self.database());
         command
     }
@@ -107,7 +108,7 @@ impl App for Service {
         let mut process = self.process.lock().unwrap();
         *process = None;
         while_down();
-        *process = Some(Gunicorn::start(
+        *process = Some(ProcessGroup::start(
             &mut self.gunicorn(self.module, self.port.address),
         ));
         wait_until_up(&self.address(), || format!("{} did not start", self.module));
