@@ -22,7 +22,7 @@ jobs:
           - tests/run --install docker --full
     runs-on: ubuntu-24.04
     timeout-minutes: 120
-    # The apps tier uses Debian 12's Redmine package. See ci.yml for the options.
+    # The apps tier uses Debian 12's Redmine, Rails and Laravel packages. See ci.yml for the options.
     container:
       image: rust:1.95-bookworm
       options: --privileged --init --cgroupns=host

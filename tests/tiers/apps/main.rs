@@ -2,7 +2,8 @@
 //! the SOAP and GraphQL servers in [`single_url`]. Run these tests with `tests/run apps`.
 //!
 //! Clients retry until they succeed, while the faults in [`faults`] occur and another user sends
-//! steady traffic. Nobody resolves a record. [`browser`] uses Redmine's web interface instead.
+//! steady traffic. Nobody resolves a record. [`browser`] uses Redmine's web interface instead, and
+//! [`visit`] follows one customer through five frameworks.
 
 #![expect(
     clippy::unwrap_used,
@@ -22,6 +23,7 @@ mod faults;
 mod process_group;
 mod redmine;
 mod single_url;
+mod visit;
 
 use std::{
     collections::BTreeSet,
