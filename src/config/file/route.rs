@@ -235,7 +235,7 @@ pub(in crate::config) struct ForwardAuth {
     /// sent with it. They may change between attempts.
     pub(in crate::config) headers: List<HeaderName>,
     /// Time for which an ID is reused for identical lookups. `0s` disables the cache.
-    #[schemars(extend("default" = "5s"))]
+    #[schemars(extend("default" = "0s"))]
     pub(in crate::config) cache_ttl: Located<BoundedDuration<0>>,
 }
 

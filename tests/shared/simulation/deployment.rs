@@ -169,7 +169,9 @@ fn configure(plan: &Plan, upstream: &RecordingUpstream) -> ProxyBuilder {
 
     match plan.scope {
         Scope::ForwardAuth => {
-            let lookup = format!("{{ request = 'GET {LOOKUP_PATH}', identity = 'json:/id' }}");
+            let lookup = format!(
+                "{{ request = 'GET {LOOKUP_PATH}', identity = 'json:/id', cache_ttl = '5s' }}"
+            );
             builder = builder
                 .defaults("scope = ['forward-auth']")
                 .defaults(&format!("forward_auth = {lookup}"));

@@ -108,6 +108,24 @@ fn cache_is_used_only_for_an_identical_lookup() {
 }
 
 #[test]
+fn session_that_switches_its_account_is_a_new_caller_at_once() {
+    let upstream = Upstream::payments();
+    let proxy = forward_auth_proxy(&upstream, JSON_ID).start();
+    let request = Req::post("/pay").header("Cookie", "s=1").key("k1");
+
+    for (account, status) in [(1, "executed"), (2, "executed"), (1, "replayed")] {
+        upstream.set_script(Script::on_request(move |exchange| {
+            if exchange.request.target != "/me" {
+                return exchange.pay();
+            }
+            exchange.respond(200, &[], format!(r#"{{"id":{account}}}"#).as_bytes());
+        }));
+        proxy.send(&request).expect(201, "", status);
+    }
+    assert_eq!(upstream.executions("k1"), 2);
+}
+
+#[test]
 fn revoked_credential_is_refused_once_the_cache_expires() {
     let upstream = Upstream::start(api_with_users());
     let proxy = forward_auth_proxy(&upstream, &format!("{JSON_ID}, cache_ttl = \"100ms\"")).start();

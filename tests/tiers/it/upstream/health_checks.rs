@@ -969,9 +969,8 @@ fn verdict_does_not_outlast_an_outage_before_the_retry_is_sent() {
 #[test]
 fn lookups_wait_too() {
     let authorizing = |builder: ProxyBuilder| builder.defaults("replay.authorize = 'GET /me'");
-    let uncached = |builder| with_forward_auth(builder).defaults("forward_auth.cache_ttl = '0s'");
 
-    for configure in [authorizing, uncached] {
+    for configure in [authorizing, with_forward_auth] {
         let api = Api::start(200, identify_or_pay);
         let proxy = configure(api.builder()).start();
         proxy.send(&Req::pay("k1")).expect(201, "", "executed");
