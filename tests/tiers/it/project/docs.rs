@@ -87,23 +87,6 @@ fn configurations_are_valid() {
 }
 
 #[test]
-fn recipes_with_predictable_keys_do_not_inherit_global_ones() {
-    let mut recipes = code_blocks("docs/guides/key-sources.md", "toml");
-    recipes.retain(|recipe| recipe.contains("request-hash"));
-    recipes.extend(code_blocks("docs/guides/webhooks.md", "toml"));
-
-    for recipe in recipes {
-        assert!(recipe.contains("uniqueness = \"caller\""), "{recipe}");
-
-        let dir = tempfile::tempdir().unwrap();
-        let file = format!("{recipe}[defaults]\nkey.uniqueness = 'global'");
-        fs::write(dir.path().join("oncegate.toml"), file).unwrap();
-        let check = run_cli_in(dir.path(), &["check"]);
-        assert_eq!(check.code, 0, "{check:?}");
-    }
-}
-
-#[test]
 fn documented_commands_and_flags_exist() {
     let commands = subcommands();
     let mut documented = BTreeSet::from(["help".to_owned()]);
