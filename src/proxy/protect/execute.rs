@@ -20,7 +20,7 @@ mod upstream_result;
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
-use http::{HeaderValue, StatusCode};
+use http::StatusCode;
 use http_body::Body as _;
 use oncegate_core::{
     idempotency::{
@@ -32,7 +32,7 @@ use oncegate_core::{
 use tokio::{sync::oneshot, time::Instant};
 
 use self::{
-    outcome::Classified,
+    outcome::{Classified, RequestHashes},
     recipient::{ClientAnswer, Recipient},
     upstream_call::{BufferedRequest, CallEnd, StampText, UpstreamCall},
     upstream_result::{NotSent, UpstreamResult},
@@ -173,19 +173,29 @@ struct Execution {
     config: Arc<ConfigSnapshot>,
     route: Arc<Route>,
     record_id: RecordId,
-    parent_span: SpanParent,
-    log: CallLog,
-    last_address: LastAddress,
-    trailer_handling: Trailers,
     inbound: Arc<InboundHead>,
-    destination: Destination,
-    trial: Option<Box<Trial>>,
-    body_hash: Option<HeaderValue>,
-    echo_hash: Option<HeaderValue>,
-    observed: ObservedRequest,
+    addressing: Addressing,
+    hashes: RequestHashes,
+    trailer_handling: Trailers,
+    telemetry: Telemetry,
     /// Set if the route's probe is due for a verification, which tests that it finds this
     /// operation. Sending starts the verification, and dropping the sender cancels it.
     verification: Option<oneshot::Sender<()>>,
+}
+
+/// Which address of the upstream gets the request.
+struct Addressing {
+    destination: Destination,
+    /// Set if the request tests an address that is considered down.
+    trial: Option<Box<Trial>>,
+    last_address: LastAddress,
+}
+
+/// What an execution needs to appear in the log, its trace and the report.
+struct Telemetry {
+    log: CallLog,
+    parent_span: SpanParent,
+    observed: ObservedRequest,
 }
 
 impl Execution {
@@ -203,21 +213,27 @@ impl Execution {
             config: Arc::clone(&context.config),
             route: Arc::clone(operation.route),
             record_id: claim.id,
-            parent_span: access.span.as_parent(),
-            log: access.call_log(),
-            last_address: context.last_address.clone(),
-            trailer_handling: operation.trailer_handling(),
             inbound: Arc::clone(&context.inbound),
-            destination,
-            trial,
-            body_hash: operation.body_hash.clone(),
-            echo_hash: operation.echo_hash(),
-            observed: context.proxy.observations.prepare(
-                operation.route,
-                operation.key,
-                &operation.claim_request,
-                operation.is_caller_verified,
-            ),
+            addressing: Addressing {
+                destination,
+                trial,
+                last_address: context.last_address.clone(),
+            },
+            hashes: RequestHashes {
+                body: operation.body_hash.clone(),
+                echo: operation.echo_hash(),
+            },
+            trailer_handling: operation.trailer_handling(),
+            telemetry: Telemetry {
+                log: access.call_log(),
+                parent_span: access.span.as_parent(),
+                observed: context.proxy.observations.prepare(
+                    operation.route,
+                    operation.key,
+                    &operation.claim_request,
+                    operation.is_caller_verified,
+                ),
+            },
             verification: probe::verification::prepare(operation, claim),
         }
     }
@@ -282,12 +298,16 @@ impl Execution {
         drop(upstream_permit);
         self.finish_trial(&result, status);
 
-        self.parent_span
+        self.telemetry
+            .parent_span
             .record_step("finish", write_started, status.as_str());
 
-        self.proxy
-            .observations
-            .record_execution(&self.config, &self.route, &self.observed, effect);
+        self.proxy.observations.record_execution(
+            &self.config,
+            &self.route,
+            &self.telemetry.observed,
+            effect,
+        );
 
         let timings = Timings {
             upstream: upstream_time,
@@ -298,7 +318,7 @@ impl Execution {
     }
 
     fn finish_trial(&mut self, result: &UpstreamResult, status: IdempotencyStatus) {
-        let Some(trial) = self.trial.take() else {
+        let Some(trial) = self.addressing.trial.take() else {
             return;
         };
 
@@ -347,12 +367,12 @@ impl Execution {
             config: &self.config,
             guard,
             outgoing,
-            destination: self.destination.clone(),
-            last_address: &self.last_address,
-            log: self.log.clone(),
+            destination: self.addressing.destination.clone(),
+            last_address: &self.addressing.last_address,
+            log: self.telemetry.log.clone(),
             route: &self.route.name,
             policy: &self.route.policy,
-            span: self.parent_span.start_upstream(method, address),
+            span: self.telemetry.parent_span.start_upstream(method, address),
             execution_deadline: None,
         };
 
@@ -504,16 +524,22 @@ mod tests {
             config: Arc::clone(&context.config),
             route: Arc::new(route),
             record_id: guard.claim().id,
-            parent_span: SpanParent::default(),
-            log: CallLog::default(),
-            last_address: LastAddress::default(),
-            trailer_handling: Trailers::Omit,
             inbound: Arc::clone(&context.inbound),
-            destination: Destination::Any,
-            trial: None,
-            body_hash: None,
-            echo_hash: None,
-            observed: ObservedRequest::default(),
+            addressing: Addressing {
+                destination: Destination::Any,
+                trial: None,
+                last_address: LastAddress::default(),
+            },
+            hashes: RequestHashes {
+                body: None,
+                echo: None,
+            },
+            trailer_handling: Trailers::Omit,
+            telemetry: Telemetry {
+                log: CallLog::default(),
+                parent_span: SpanParent::default(),
+                observed: ObservedRequest::default(),
+            },
             verification: None,
         };
 

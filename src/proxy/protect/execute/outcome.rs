@@ -26,6 +26,14 @@ pub(super) struct Classified {
     pub(super) effect: Effect,
 }
 
+/// Hashes that are stored with the response. They show whether a retry differs from this request in
+/// a part that the fingerprint leaves out.
+pub(super) struct RequestHashes {
+    pub(super) body: Option<HeaderValue>,
+    /// The hash of the field that `replay.echo` names.
+    pub(super) echo: Option<HeaderValue>,
+}
+
 impl Execution {
     /// Returns whether a slow response would complete the claim. Its body has not fully arrived, so
     /// it is judged by its `head` alone.
@@ -177,17 +185,15 @@ impl Execution {
         // accept it.
         content_coding::mark_unrequested(headers, &self.inbound.parts.headers);
 
-        // These hashes show whether a retry differs from this request in a part that the
-        // fingerprint leaves out: the body, or the field that `replay.echo` names.
-        if let Some(hash) = &self.body_hash {
+        if let Some(hash) = &self.hashes.body {
             headers.push((HeaderName::from_static(BODY_HASH_HEADER), hash.clone()));
         }
-        if let Some(hash) = &self.echo_hash {
+        if let Some(hash) = &self.hashes.echo {
             headers.push((HeaderName::from_static(ECHO_HASH_HEADER), hash.clone()));
         }
 
         // The span of a replay links to this request's trace.
-        if let Some(origin) = self.parent_span.link_context()
+        if let Some(origin) = self.telemetry.parent_span.link_context()
             && let Ok(traceparent) = HeaderValue::from_str(&origin.to_string())
         {
             set_trace_link(headers, traceparent);

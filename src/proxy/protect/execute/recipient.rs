@@ -171,8 +171,8 @@ impl Execution {
                 Response::from_parts(head, body)
             }
             UpstreamResult::NotSent(reason) => {
-                let may_start_over =
-                    self.destination.is_restricted() && status == IdempotencyStatus::Released;
+                let may_start_over = self.addressing.destination.is_restricted()
+                    && status == IdempotencyStatus::Released;
                 return match reason {
                     NotSent::StaleLease => Ok(Executed::StaleLease),
                     NotSent::Overloaded => Err(Overload::UpstreamConnections.into()),
@@ -207,7 +207,8 @@ impl Execution {
         self.proxy.metrics.upstream_failures.inc(phase);
 
         let error = format!("after status {}: {error}", status.as_u16());
-        self.log
+        self.telemetry
+            .log
             .warn("upstream response body was truncated", &error);
     }
 }

@@ -84,7 +84,7 @@ impl StreamingBody {
             why_not_stored,
             record_id: execution.record_id,
             route: execution.route.name.clone(),
-            log: execution.log.clone(),
+            log: execution.telemetry.log.clone(),
             proxy: Arc::clone(&execution.proxy),
             config: Arc::clone(&execution.config),
             grace_expired: Box::pin(async move { shutdown.reached(Phase::GraceExpired).await }),
