@@ -10,6 +10,7 @@ use oncegate_core::{
     routes::{Matcher, OwnFields, Route, RouteTable},
 };
 use tempfile::TempDir;
+use test_support::panics::PanicCheck;
 use tokio::net::UnixListener;
 
 use super::{
@@ -36,6 +37,7 @@ pub(super) struct Fixture {
     pub(super) context: RequestContext,
     pub(super) upstream: UnixListener,
     _directory: TempDir,
+    _panics: PanicCheck,
 }
 
 impl Fixture {
@@ -54,6 +56,7 @@ impl Fixture {
             context,
             upstream: listener,
             _directory: directory,
+            _panics: PanicCheck::new(),
         }
     }
 

@@ -12,7 +12,7 @@ mod queue;
 use std::{
     backtrace::{Backtrace, BacktraceStatus},
     error::Error,
-    io::{self, IsTerminal},
+    io::{self, IsTerminal, Write as _},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -170,6 +170,14 @@ fn log_panics() {
             .location()
             .map(ToString::to_string)
             .unwrap_or_default();
+
+        // The tests fail if they find this line. It bypasses the queue, which drops lines when it
+        // is full and loses them when a test kills the process.
+        if cfg!(debug_assertions) {
+            let reason = message.unwrap_or_default();
+            let line = format!("a task panicked at {location}: {reason}\n");
+            let _ = io::stderr().write_all(line.as_bytes());
+        }
 
         let captured = Backtrace::capture();
         let backtrace = if captured.status() == BacktraceStatus::Captured {

@@ -32,6 +32,7 @@ pub mod jwt;
 pub mod keys;
 pub mod metrics;
 pub mod outcomes;
+pub mod panics;
 pub mod port;
 pub mod postgres;
 pub mod probe;

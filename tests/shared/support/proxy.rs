@@ -61,8 +61,8 @@ pub struct ProxyBuilder {
     wait_ready: bool,
     /// Extra environment variables.
     pub environment: Vec<(String, String)>,
-    /// Whether a panic in the proxy is expected. By default, any panic fails the test.
-    pub may_panic: bool,
+    /// The message of a panic that the test injects. Any other panic in the proxy fails the test.
+    pub expected_panic: Option<&'static str>,
     /// The executable to run. Defaults to [`binary`].
     pub binary: PathBuf,
     /// Drops access log lines to bound memory use in long runs.
@@ -85,7 +85,7 @@ impl ProxyBuilder {
             dir,
             wait_ready: true,
             environment: Vec::new(),
-            may_panic: false,
+            expected_panic: None,
             binary: binary(),
             discard_access_log: false,
             flags: Vec::new(),
@@ -708,17 +708,22 @@ impl Drop for Proxy {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
-        // Every test also checks that the proxy did not panic.
-        if !thread::panicking() && !self.config.may_panic {
-            self.log.wait_for(DEADLINE, |log| log.ended.then_some(()));
-            assert_eq!(self.log_count("a task panicked"), 0, "{}", self.log_text());
-        }
+
         if thread::panicking() {
             eprintln!(
                 "---- proxy log ----\n{}\n---- end of proxy log ----",
                 self.log_text()
             );
+            return;
         }
+
+        // Every test also checks that the proxy did not panic, as it does if an assertion fails.
+        self.log.wait_for(DEADLINE, |log| log.ended.then_some(()));
+        let expected = self.config.expected_panic;
+        let has_panicked = self.log_lines().iter().any(|line| {
+            line.contains("a task panicked") && expected.is_none_or(|text| !line.contains(text))
+        });
+        assert!(!has_panicked, "the proxy panicked:\n{}", self.log_text());
     }
 }
 
@@ -789,10 +794,15 @@ pub fn run_cli_with_env(dir: &Path, args: &[&str], variables: &[(&str, &str)]) -
     let mut errors = Vec::new();
     stderr.read_to_end(&mut errors).unwrap();
     let status = child.wait().unwrap();
+
+    // A panic in a spawned task does not change the exit code.
+    let stderr = String::from_utf8_lossy(&errors).into_owned();
+    assert!(!stderr.contains("panicked at"), "{stderr}");
+
     CliOutput {
         code: status.code().unwrap_or(-1),
         stdout: String::from_utf8_lossy(&stdout_reader.join().unwrap()).into_owned(),
-        stderr: String::from_utf8_lossy(&errors).into_owned(),
+        stderr,
     }
 }
 

@@ -1,6 +1,8 @@
 //! Injects a panic at each failpoint, on each store. The process must survive, execute nothing
 //! twice, release the claim or record its outcome, and keep serving other requests.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
 use crate::{
     fixtures::{
         self, EXECUTED, ExpectedResponse, LOST, REPLAYED, UNKNOWN, UpstreamBehavior, builder,
@@ -9,7 +11,7 @@ use crate::{
     support::{
         backend::{Backend, each_store},
         client::{Req, parallel},
-        proxy::{ADMIN_TOKEN, ProxyBuilder},
+        proxy::{ADMIN_TOKEN, Proxy, ProxyBuilder},
         sync::Latch,
         upstream::{Script, Upstream},
     },
@@ -110,11 +112,30 @@ fn renewal(backend: &Backend) {
 }
 
 fn panic_at(mut builder: ProxyBuilder, point: &str) -> ProxyBuilder {
-    builder.may_panic = true;
+    builder.expected_panic = Some("failpoint");
     // On a busy machine, symbolizing a backtrace takes longer than the lease used here.
     builder
         .env("ONCEGATE_PANIC_AT", point)
         .env("RUST_BACKTRACE", "0")
+}
+
+/// A failed assertion must fail its test, even if it is in a detached task, the process is killed
+/// right afterwards, and the test expects another panic.
+#[test]
+fn unexpected_panic_fails_the_test() {
+    for expected_panic in [None, Some("another message")] {
+        let upstream = Upstream::payments();
+        let mut builder = panic_at(Proxy::builder(&upstream), "response-read");
+        builder.expected_panic = expected_panic;
+
+        let mut proxy = builder.start();
+        expect(&proxy.send(&Req::pay("k")), LOST, "response-read");
+        proxy.kill_9();
+
+        // Only a binary with debug assertions writes this line, which does not wait in a queue.
+        proxy.wait_log_text("a task panicked at");
+        assert!(catch_unwind(AssertUnwindSafe(|| drop(proxy))).is_err());
+    }
 }
 
 fn run_cases(backend: &Backend, behavior: UpstreamBehavior, cases: &[Case]) {

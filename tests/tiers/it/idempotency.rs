@@ -8,7 +8,7 @@ mod reporting;
 mod requests;
 mod retries;
 
-// These modules hold helpers and no tests.
+// These modules hold the helpers of those above.
 mod in_process;
 mod transfers;
 mod unreadable;

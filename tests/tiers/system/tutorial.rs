@@ -213,6 +213,11 @@ impl Drop for Terminal {
     /// Waiting closes the shell's input, so it stops its jobs and exits.
     fn drop(&mut self) {
         let _ = self.shell.wait();
+
+        if !thread::panicking() {
+            let log = self.file("oncegate.log");
+            assert!(!log.contains("a task panicked"), "{log}");
+        }
     }
 }
 

@@ -8,12 +8,15 @@ use oncegate::internal::{
     proxy::{ConfigSnapshot, ListenAddress, Proxy},
     runtime::{MemoryBudget, Phase, Shutdown},
     server::{Listener, Server},
-    store::Store,
+    store::{Backend, Store},
     telemetry::{Metrics, Tracer},
     upstream::Upstream as Pool,
 };
 
-use crate::support::http1::Address;
+use crate::{
+    conformance::fixtures::intercepted,
+    support::{http1::Address, panics::PanicCheck},
+};
 
 /// A proxy that runs in the test's process, so that the test can supply its store.
 pub(super) struct InProcessProxy {
@@ -21,6 +24,8 @@ pub(super) struct InProcessProxy {
     pub(super) shutdown: Shutdown,
     pub(super) pool: Arc<Pool>,
     pub(super) address: Address,
+    /// This comes last, so that it is dropped after the runtime has stopped.
+    _panics: PanicCheck,
 }
 
 impl InProcessProxy {
@@ -34,7 +39,8 @@ impl InProcessProxy {
         let settings = config::parse(&text, "test", Path::new("/"), &|_| None)
             .expect("a valid file")
             .settings;
-        let runtime = tokio::runtime::Runtime::new().unwrap();
+        let panics = PanicCheck::new();
+        let runtime = panics.runtime();
         let shutdown = Shutdown::default();
         let bound = runtime
             .block_on(Listener::bind(&ListenAddress::Tcp(
@@ -69,6 +75,7 @@ impl InProcessProxy {
             shutdown,
             pool,
             address,
+            _panics: panics,
         }
     }
 }
@@ -77,4 +84,16 @@ impl Drop for InProcessProxy {
     fn drop(&mut self) {
         self.shutdown.advance(Phase::GraceExpired);
     }
+}
+
+#[test]
+#[should_panic(expected = "a task of this test panicked")]
+fn panic_in_a_task_fails_the_test() {
+    let store = intercepted(Arc::default(), |backend, id, when, change| {
+        backend.write(id, when, change)
+    });
+    let proxy = InProcessProxy::start("url = \"http://127.0.0.1:1\"", store, "");
+
+    let task = proxy.runtime.spawn(async { panic!("an assertion failed") });
+    let _ = proxy.runtime.block_on(task);
 }

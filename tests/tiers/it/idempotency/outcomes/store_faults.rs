@@ -252,6 +252,7 @@ fn claim_is_released_if_the_grace_period_ends_before_it_has_a_connection() {
             pool,
             shutdown,
             address,
+            ..
         } = &setup.proxy;
         let taken = if has_free_permit {
             0
@@ -317,6 +318,7 @@ fn shutdown_stores_the_status_of_a_response_that_is_being_buffered() {
         pool,
         shutdown,
         address,
+        ..
     } = &setup.proxy;
     // A response of unknown length is never streamed to an HTTP/1.0 client.
     let mut client = Client::connect(address);
