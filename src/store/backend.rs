@@ -36,6 +36,7 @@ use super::{
 /// The maximum length of a row's *head*: its first bytes, which a backend returns unless it is
 /// asked for more.
 pub(crate) const HEAD_LEN: usize = 16 << 10;
+const _: () = assert!(codec::SUMMARY_LEN <= HEAD_LEN);
 
 /// An encoded record as a backend holds it, or its head. The response is at the end of a row, and a
 /// head has everything before the response.

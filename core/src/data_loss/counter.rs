@@ -14,6 +14,7 @@ pub const COUNTER_TTL: Duration = Duration::from_secs(3600);
 /// How long after its last write a missing or lower counter is evidence of a rollback. It is
 /// shorter than the TTL, so that an expired counter is never taken for a lost one.
 const COUNTER_VALIDITY: Duration = Duration::from_secs(3000);
+const _: () = assert!(COUNTER_VALIDITY.as_millis() < COUNTER_TTL.as_millis());
 
 /// A counter as it was read from Redis.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -55,6 +55,7 @@ const READ_VALIDITY: Duration = Duration::from_secs(9);
 /// The time after which every instance obeys a new mark. It exceeds [`READ_VALIDITY`] to allow for
 /// clocks that run at different rates.
 pub(in crate::store) const NOTICE_TIME: Duration = Duration::from_secs(10);
+const _: () = assert!(READ_VALIDITY.as_millis() < NOTICE_TIME.as_millis());
 
 /// As the expected value of a swap of the settings, this requires that the store has none.
 const IF_MISSING: Option<&[u8]> = None;

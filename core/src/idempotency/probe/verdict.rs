@@ -49,8 +49,8 @@ const MAX_SKEW: i64 = 2;
 /// How much older than the first attempt the operation's own element can appear, in seconds.
 ///
 /// The upstream's clock gave the element its time, and another instance's clock may have timed the
-/// attempt. Each can differ from ours by [`MAX_SKEW`], and rounding adds one second: 2 + 2 + 1.
-const MAX_BACKDATING: i64 = 5;
+/// attempt. Each can differ from ours by [`MAX_SKEW`], and rounding adds one second.
+const MAX_BACKDATING: i64 = 2 * MAX_SKEW + 1;
 
 /// The response to `probe.path`.
 #[derive(Clone, Copy, Debug)]
