@@ -395,6 +395,10 @@ impl Acquire {
     }
 
     /// Returns the next step, given the result of the previous one.
+    ///
+    /// # Panics
+    /// An `event` that the previous step cannot have is a bug in the driver. A debug build panics,
+    /// and a release build rejects the request.
     pub fn next(&mut self, event: Event, situation: &Situation<'_>) -> Step {
         self.advance_time(situation.elapsed);
         let pending = mem::take(&mut self.pending);
@@ -479,9 +483,14 @@ impl Acquire {
             (Pending::Resolve, Event::StoreFailed(failure)) => Step::Reject(failure.rejection()),
 
             (Pending::ConfirmCancellation, Event::Done) => Step::Reject(Rejection::Cancelled),
+            (Pending::ConfirmCancellation, Event::Conflict | Event::StoreFailed(_)) => {
+                Step::Reject(Rejection::StoreUnavailable)
+            }
 
-            // A cancellation is unconfirmed, or the event does not belong to the step.
-            (_, _) => Step::Reject(Rejection::StoreUnavailable),
+            (_, _) => {
+                debug_assert!(false, "the driver's event does not belong to its step");
+                Step::Reject(Rejection::StoreUnavailable)
+            }
         }
     }
 

@@ -498,10 +498,15 @@ fn restarts_conflicts_and_probes_are_bounded() {
 }
 
 #[test]
-fn unexpected_event_never_executes() {
+#[cfg_attr(debug_assertions, should_panic(expected = "does not belong"))]
+fn event_before_the_start_never_executes() {
     let mut not_started = Request::new(OnUnknown::Hold, Intent::Execute);
     assert_eq!(not_started.next(Event::Done), UNAVAILABLE);
+}
 
+#[test]
+#[cfg_attr(debug_assertions, should_panic(expected = "does not belong"))]
+fn event_of_another_step_never_executes() {
     let mut probing = Request::probing(SETTLE);
     assert_eq!(probing.next(Event::Done), UNAVAILABLE);
 }
