@@ -11,7 +11,7 @@ use http::{HeaderValue, Method, Request, Response, StatusCode, Version, header, 
 use http_body_util::BodyExt;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use oncegate_core::idempotency::message::request::connection_lists;
+use oncegate_core::idempotency::{CancelHeader, message::request::connection_lists};
 use tokio::time::Instant;
 
 pub(super) use self::sender::{Received, failure_phase, send};
@@ -159,6 +159,11 @@ pub(super) fn call_upstream<'a>(
     on_disconnect: OnDisconnect,
     access: &'a mut AccessLog,
 ) -> impl Future<Output = ForwardResult> + Send + 'a {
+    debug_assert!(
+        context.cancel == CancelHeader::Absent,
+        "a cancellation must never be forwarded"
+    );
+
     let address = || context.config.upstream.settings().address();
     let span = access
         .span

@@ -10,8 +10,8 @@
 use std::time::{Duration, Instant};
 
 use oncegate_core::idempotency::{
-    ClaimToken, Expect, Record, RecordId, RecordPhase, StateKind, StoredRecord, SwapResult, Write,
-    WriteKind,
+    ClaimToken, Expect, Record, RecordId, RecordPhase, State, StateKind, StoredRecord, SwapResult,
+    Write, WriteKind,
     protocol::swap::{Predicate, Transition},
 };
 
@@ -41,6 +41,11 @@ impl Store {
         expect: Expect,
         write: &Write,
     ) -> Result<SwapResult, StoreError> {
+        debug_assert!(
+            has_matching_state(write),
+            "a write must store the state that its name says"
+        );
+
         // Rare paths are boxed, to keep the future of every request small.
         if let (Expect::Unreadable, Write::Delete) = (expect, write) {
             return Box::pin(self.delete_unreadable(id)).await;
@@ -117,11 +122,19 @@ impl Store {
     ) -> Result<SwapResult, StoreError> {
         let read = self.read(id).await;
 
-        if let StoreError::Suspended(reason) = refusal {
+        let result = if let StoreError::Suspended(reason) = refusal {
             result_during_suspension(read, token, reason)
         } else {
             result_after_backend_refusal(read, token, refusal)
-        }
+        };
+
+        debug_assert!(
+            !result
+                .as_ref()
+                .is_ok_and(|swapped| is_claim_stored(token, swapped)),
+            "only an acknowledged write may make a claim usable"
+        );
+        result
     }
 
     /// Replaces [`StoreError::Unreachable`] with a suspension if the request must not be forwarded
@@ -282,6 +295,18 @@ impl Store {
         self.record_metrics(StoreOp::Release, started, &written);
 
         Ok(written? == Written::Changed)
+    }
+}
+
+/// Returns whether the record of `write` is in the state that [`Transition::new`] assumes.
+fn has_matching_state(write: &Write) -> bool {
+    match write {
+        Write::Claim(record) | Write::Renew(record) => record.state == State::Claimed,
+        Write::Complete(record) => matches!(record.state, State::Completed(_)),
+        Write::MarkUnknown(record) | Write::Restore(record) => {
+            matches!(record.state, State::Unknown { .. })
+        }
+        Write::Delete => true,
     }
 }
 

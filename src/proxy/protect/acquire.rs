@@ -4,7 +4,8 @@
 mod record_io;
 
 use oncegate_core::idempotency::{
-    NotStored, Overload, Rejection, State, StoredBody, StoredResponse,
+    NotStored, Overload, Rejection, State, StoreFailure, StoredBody, StoredResponse,
+    policy::OnStoreDown,
     protocol::acquire::{Acquire, Event, ProbeOutcome, Situation, Step, UpstreamAccess},
 };
 use tokio::time::Instant;
@@ -109,7 +110,7 @@ impl<'a> Acquirer<'a> {
             }
 
             // Rare steps are boxed to keep the per-request future small.
-            event = match self.next_step(event, wait) {
+            event = match self.next_step(event, wait, &io) {
                 Step::Claim { expect, previous } => io.claim(expect, previous).await?,
                 Step::Read => io.read().await,
                 Step::Renew => Box::pin(io.renew_local_claim()).await,
@@ -145,7 +146,7 @@ impl<'a> Acquirer<'a> {
         }
     }
 
-    fn next_step(&mut self, event: Event, wait: &WaitState) -> Step {
+    fn next_step(&mut self, event: Event, wait: &WaitState, io: &RecordIo<'_>) -> Step {
         let now = BootTime::now();
         let elapsed = now.since(self.last_transition);
         self.last_transition = now;
@@ -167,8 +168,16 @@ impl<'a> Acquirer<'a> {
             upstream,
         };
 
+        let is_store_unreachable = matches!(event, Event::StoreFailed(StoreFailure::Unreachable));
         let step = self.machine.next(event, &situation);
         tracing::debug!(record_id = %request.id, step = <&str>::from(&step), "chose a step");
+
+        io.assert_ready_for(&step);
+        debug_assert!(
+            step != Step::Bypass
+                || (is_store_unreachable && situation.policy.store_down == OnStoreDown::Bypass),
+            "a bypass needs the route's consent and an unreachable store"
+        );
 
         if let Step::Reject(Rejection::TooManyConflicts) = step {
             tracing::error!(

@@ -180,6 +180,11 @@ impl ClaimGuard {
     /// expired claim may have been taken over by another request.
     #[must_use]
     pub(super) fn dispatch(&self) -> bool {
+        debug_assert!(
+            self.needs_cleanup,
+            "a dispatched claim must be in the store"
+        );
+
         let may_send = self.in_flight.is_some() && self.lease.is_fresh();
 
         // A later call that returns `false` does not reset the flag, because the request was sent
@@ -191,9 +196,18 @@ impl ClaimGuard {
         may_send
     }
 
+    pub(super) fn is_dispatched(&self) -> bool {
+        self.is_dispatched.load(Relaxed)
+    }
+
     /// Releases a claim that was never dispatched. Unlike dropping the guard, this waits for the
     /// store, so that an immediate retry finds the key free.
     pub(super) async fn release(mut self: Box<Self>) {
+        debug_assert!(
+            !self.is_dispatched(),
+            "only its outcome may end a dispatched claim"
+        );
+
         // Other requests may use the permit while this one waits for the store.
         self.permit = None;
 
@@ -223,6 +237,8 @@ impl ClaimGuard {
         }
 
         let write = self.claim.finish(disposition);
+        self.assert_may_end_with(&write);
+
         let result = self.swap(Expect::HeldBy(self.claim.token), &write).await;
         // From here on, this function starts any retry itself, so `drop` has nothing to do.
         self.needs_cleanup = false;
@@ -246,6 +262,20 @@ impl ClaimGuard {
                 false
             }
         }
+    }
+
+    /// Checks that `write` agrees with whether the request may have been sent. `Execution` checks
+    /// the reason for a release, because only it has the upstream's result.
+    fn assert_may_end_with(&self, write: &Write) {
+        debug_assert!(
+            match write {
+                Write::Complete(record) if record.state.is_cancelled() => !self.is_dispatched(),
+                Write::Complete(_) | Write::MarkUnknown(_) => self.is_dispatched(),
+                Write::Delete | Write::Restore(_) => true,
+                Write::Claim(_) | Write::Renew(_) => false,
+            },
+            "only a dispatched claim may have an outcome, and it must not be cancelled"
+        );
     }
 
     /// Returns whether the `write` of the outcome took effect. Counts and logs the two unusual

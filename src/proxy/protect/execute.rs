@@ -24,7 +24,7 @@ use http::StatusCode;
 use http_body::Body as _;
 use oncegate_core::{
     idempotency::{
-        Claim, Disposition, NotStored, RecordId, UnknownReason, effect::Effect,
+        CancelHeader, Claim, Disposition, NotStored, RecordId, UnknownReason, effect::Effect,
         policy::response_conditions::ResponseFields,
     },
     routes::Route,
@@ -99,6 +99,10 @@ pub(super) async fn execute(
     access: &mut AccessLog,
 ) -> Result<Executed, ProxyError> {
     let context = operation.context;
+    debug_assert!(
+        context.cancel == CancelHeader::Absent,
+        "a cancellation must never be sent"
+    );
 
     let stamp = stamp_text(operation, guard.claim());
     let request = match context.outbound_head(RequestKind::Protected) {
@@ -279,6 +283,7 @@ impl Execution {
         self.count_server_error(&disposition);
         self.omit_response_if_short_of_space(&mut disposition);
         self.log_classification(&result, &disposition);
+        self.assert_may_finish(&result, &disposition, &recipient);
 
         let (if_stored, if_not_stored) = match disposition {
             Disposition::Complete(_) => {

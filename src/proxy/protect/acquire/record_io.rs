@@ -6,7 +6,8 @@ use std::{mem, time::Duration};
 use oncegate_core::idempotency::{
     Expect, Intent, Overload, Record, RecordId, Rejection, StoreFailure, StoredResponse,
     SwapResult, UnknownReason, Write,
-    protocol::acquire::{Event, ProbeOutcome, UpstreamNeed},
+    policy::OnUnknown,
+    protocol::acquire::{Event, ProbeOutcome, Step, UpstreamNeed},
     record::{FirstAttempt, Resolver},
 };
 use tokio::time::Instant;
@@ -126,6 +127,30 @@ impl<'a> RecordIo<'a> {
         Event::StoreFailed(error.failure())
     }
 
+    /// Checks that the request holds a claim if `step` needs one, and otherwise holds none.
+    pub(super) fn assert_ready_for(&self, step: &Step) {
+        let holds_claim = self.held.is_some();
+
+        match step {
+            Step::Execute | Step::Release => {
+                debug_assert!(holds_claim, "only a written claim may be used or released");
+            }
+            Step::Wait(_) | Step::WaitForUpstream { .. } => {
+                debug_assert!(!holds_claim, "a waiting request must hold no claim");
+            }
+            Step::Claim { .. }
+            | Step::Read
+            | Step::Renew
+            | Step::MarkExpired(_)
+            | Step::Probe(_)
+            | Step::Resolve(..)
+            | Step::ConfirmCancellation(_)
+            | Step::Replay(_)
+            | Step::Reject(_)
+            | Step::Bypass => debug_assert!(!holds_claim, "an unused claim must be released"),
+        }
+    }
+
     /// Writes a claim with a new token. `expect` is `Absent` for a new key. Any other precondition
     /// makes the claim a takeover, and `previous` is then the record that it replaces.
     ///
@@ -141,6 +166,17 @@ impl<'a> RecordIo<'a> {
         let claim = self.operation.claim_request.to_claim(token, previous);
         let mut guard = Box::new(ClaimGuard::new(context, route, claim));
         let replaces = Replaces::of(expect);
+
+        debug_assert!(
+            guard.claim().previous.is_some() == (replaces != Replaces::Nothing),
+            "a release must restore exactly the record that its claim replaced"
+        );
+        debug_assert!(
+            replaces != Replaces::Unknown
+                || (self.operation.intent == Intent::Execute
+                    && route.policy.unknown == OnUnknown::Retry),
+            "only a retry with `unknown = \"retry\"` may take over without a probe"
+        );
 
         // A takeover gets its `max_executions` permit before it replaces the record. Otherwise, a
         // takeover that got no permit would have to restore the record. That write would reset the

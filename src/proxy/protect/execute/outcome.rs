@@ -5,14 +5,14 @@ use http::{HeaderName, HeaderValue, Method, StatusCode, header, response};
 use oncegate_core::idempotency::{
     Disposition, HeaderList, NotStored, Outcome, StoredBody, StoredResponse,
     effect::Effect,
-    policy::{declares_not_executed, response_conditions::ResponseFields},
+    policy::{StatusClass, declares_not_executed, response_conditions::ResponseFields},
     protocol::decide,
     record::response::{
         BODY_HASH_HEADER, ECHO_HASH_HEADER, is_replayable, replayable_headers, set_trace_link,
     },
 };
 
-use super::{Execution, upstream_result::UpstreamResult};
+use super::{Execution, recipient::Recipient, upstream_result::UpstreamResult};
 use crate::{
     proxy::{
         reply::{self, content_coding},
@@ -62,6 +62,52 @@ impl Execution {
         Classified {
             effect: Effect::of(policy, &disposition, response),
             disposition,
+        }
+    }
+
+    /// Checks the `disposition` that is about to be stored against the upstream's `result`, and
+    /// against what the client has been told already.
+    pub(super) fn assert_may_finish(
+        &self,
+        result: &UpstreamResult,
+        disposition: &Disposition,
+        recipient: &Recipient,
+    ) {
+        debug_assert!(
+            *disposition != Disposition::Release || self.has_reason_to_release(result),
+            "a claim may be released only if its request was not executed"
+        );
+
+        if let Recipient::AwaitingTail { .. } = recipient {
+            debug_assert!(
+                matches!(disposition, Disposition::Complete(_)),
+                "a response that was marked `executed` early must complete its claim"
+            );
+        }
+    }
+
+    /// Returns whether `result` can justify a release. This does not use `decide::on_outcome`,
+    /// because it serves to check that function.
+    fn has_reason_to_release(&self, result: &UpstreamResult) -> bool {
+        let Some(head) = result.head() else {
+            return matches!(result, UpstreamResult::NotSent(_));
+        };
+
+        let policy = &self.route.policy;
+        let content = self.content_for_conditions(result);
+        let response = ResponseFields {
+            headers: &head.headers,
+            content: content.as_deref(),
+        };
+
+        match policy.outcome.class(head.status, &head.headers) {
+            StatusClass::Release => true,
+            StatusClass::Unknown => false,
+            StatusClass::Store => match policy.class_by_conditions(response) {
+                Some(class) => class == StatusClass::Release,
+                // Only this status can correct a trailing slash.
+                None => head.status == StatusCode::MOVED_PERMANENTLY,
+            },
         }
     }
 

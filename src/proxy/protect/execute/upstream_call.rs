@@ -98,6 +98,11 @@ impl UpstreamCall<'_> {
         let mut notice = TimeoutNotice::Unsent(on_response_timeout);
         let mut tried = self.try_once(&permit, Freshness::Recent, &mut notice).await;
         if let Err(TryError::Retryable(error)) = tried {
+            debug_assert!(
+                matches!(error.state, SendState::NeverWritten | SendState::Refused),
+                "a request that may have reached the API must not be sent again"
+            );
+
             // This is routine if an HTTP/2 server limits the number of requests per connection.
             tracing::debug!(
                 record_id = %self.guard.claim().id, %error,
@@ -208,6 +213,11 @@ impl UpstreamCall<'_> {
         request: Box<Request<RequestBody>>,
         notice: &mut TimeoutNotice<impl FnOnce()>,
     ) -> Result<Box<Response<UpstreamBody>>, TryError> {
+        debug_assert!(
+            self.guard.is_dispatched(),
+            "a request may be sent only after its lease check"
+        );
+
         let started = Instant::now();
         let response_deadline = started + self.policy.response_timeout;
 
@@ -652,6 +662,7 @@ mod tests {
         let checkout = upstream.checkout(Freshness::New, ConnectionPurpose::Protected);
         let connection = checkout.await.unwrap();
         let request = call.build_request().unwrap();
+        assert!(guard.dispatch());
 
         // The runtime has one thread, so the request is queued and cancelled before the
         // connection's task can run.
