@@ -7,6 +7,23 @@
 //!
 //! Throughout this backend, a key is a Redis key. Futures on rare paths are boxed, so that they do
 //! not enlarge the future of every request.
+//!
+//! # Partitions and nodes
+//!
+//! Redis holds the records in 64 fixed [partitions](partition), each under one hash tag. A
+//! partition's records, index and *epoch*, a random ID that changes after each data loss, share a
+//! cluster slot. Resharding therefore never separates them, and a missing epoch means that the
+//! partition has lost its keys. Two modules know about nodes:
+//!
+//! - [`router`] sends a pipeline to the partition's primary. While a slot migrates, it redirects
+//!   each command separately.
+//! - [`monitor`] polls each primary every second, and before the first claim on a new connection. A
+//!   rollback, eviction or clock jump quarantines all partitions of that primary. The backend alone
+//!   holds the quarantine, and treats a single primary as a cluster of one.
+//!   [`oncegate_core::data_loss`] decides whether a reply shows a loss.
+//!
+//! A claim is valid only if it is sent on a connection that has been polled, and reads the epoch
+//! that the poll found.
 
 mod conn;
 mod id_settings;
