@@ -226,6 +226,24 @@ fn links_and_paths_resolve() {
 }
 
 #[test]
+fn invariants_name_code_that_exists() {
+    let source: String = ["src", "core/src", "tests/shared", "tests/tiers"]
+        .iter()
+        .flat_map(|directory| list_files(directory, "rs"))
+        .map(|file| read_repo_file(&file))
+        .collect();
+    let words: BTreeSet<_> = source
+        .split(|c: char| !c.is_alphanumeric() && c != '_')
+        .collect();
+
+    for column in [1, 2] {
+        for name in table_column("docs/architecture.md", "Invariants", column) {
+            assert!(name.split("::").all(|part| words.contains(part)), "{name}");
+        }
+    }
+}
+
+#[test]
 fn exit_code_table_matches_help() {
     let help = run_cli(&["--help"]).stdout;
     let list = help
