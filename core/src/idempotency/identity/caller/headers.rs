@@ -151,12 +151,12 @@ pub fn credential_headers(policy: &Policy, headers: &HeaderMap) -> HeaderMap {
     let carries_key = |name: &HeaderName| policy.key.headers().any(|listed| listed == name);
 
     // A proxy adds the host to every request, and a browser describes itself in every request, so
-    // neither is a sign that the client has credentials.
+    // neither is a sign that the client has credentials, unless `scope` says so.
     let mut selected = filter_headers(headers, |name| {
         is_caller_header(&policy.scope, name)
             && !carries_key(name)
             && classify(name) != Some(Kind::Host)
-            && !is_client_header(name)
+            && (!is_client_header(name) || is_in_scope(&policy.scope, name))
     });
 
     // `is_caller_header` has selected `Cookie`, with all of its cookies, if the route uses

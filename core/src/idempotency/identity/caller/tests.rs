@@ -501,9 +501,11 @@ fn caller_headers_are_recognized_or_configured() {
 fn only_caller_headers_and_listed_cookies_are_passed_on() {
     let token = ("x-token", "t");
     let all_cookies = ("cookie", "a=1; b=2; c=3");
+    let origin = ("origin", "https://shop.example");
     let sent = headers([
         token,
         all_cookies,
+        origin,
         ("accept", "x"),
         ("x-key", "k"),
         ("x-forwarded-host", "a"),
@@ -517,6 +519,8 @@ fn only_caller_headers_and_listed_cookies_are_passed_on() {
 
     for (scope, expected) in [
         (default_rules(), vec![token]),
+        (forward_auth(), vec![token, all_cookies]),
+        (rules([header("origin")]), vec![token, origin]),
         (
             rules([cookie("a"), cookie("c")]),
             vec![token, ("cookie", "a=1; c=3")],
