@@ -115,6 +115,26 @@ fn double_click_on_a_declined_card_makes_one_new_key() {
 }
 
 #[test]
+fn two_tabs_that_get_the_same_refusal_pay_once() {
+    let api = start_api();
+    let proxy = Proxy::builder(&api).start();
+    let customer = Customer::of(&proxy);
+
+    for (tab, card, expected) in [
+        (1, "declined", "402 executed for declined, new keys: 1"),
+        (1, "valid", "201 executed for valid, new keys: 0"),
+        (2, "declined", "402 replayed for declined, new keys: 1"),
+        (2, "valid", "201 replayed for valid, new keys: 0"),
+    ] {
+        assert_eq!(
+            customer.submit(json!({ "tab": tab, "card": card })),
+            expected
+        );
+    }
+    assert_eq!(api.executions_total(), 1);
+}
+
+#[test]
 fn edited_form_gets_the_result_of_the_lost_response() {
     for (first_card, expected) in [
         ("valid", "201 replayed for valid, new keys: 0"),

@@ -38,14 +38,15 @@ async function documentedFetch({ url, token, key, amount, recipe }) {
   }
 }
 
-let order;
+/** Each browser tab's copy of this process's one order. */
+const orders = {};
 
 /**
- * Submits this process's one order with the documented `submitOrder`, `clicks` times at once. With `isLost`, every
+ * Submits the order of `tab` with the documented `submitOrder`, `clicks` times at once. With `isLost`, every
  * response is lost. Every error except "already paid" counts as harmless, so that only the function's own checks keep
  * the key.
  */
-async function documentedOrder({ url, key, card, clicks = 1, isLost, recipe }) {
+async function documentedOrder({ url, key, card, tab = 1, clicks = 1, isLost, recipe }) {
   const loseResponse = async (...request) => {
     await fetch(...request);
     throw new TypeError("fetch failed");
@@ -55,7 +56,7 @@ async function documentedOrder({ url, key, card, clicks = 1, isLost, recipe }) {
     isLost ? loseResponse : fetch,
   );
 
-  order ??= { key, sent: [] };
+  const order = (orders[tab] ??= { key, sent: [] });
   const savedKeys = new Set([order.key]);
   const shop = { save: ({ key }) => savedKeys.add(key), hadNoEffect: ({ code }) => code !== "already_paid" };
   const click = () => submitOrder(`${url}/payments`, "alice", order, { card }, shop);
