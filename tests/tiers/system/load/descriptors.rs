@@ -169,11 +169,14 @@ fn store_connections_name_the_limit() {
         let upstream = api();
         let (proxy, mut client) = exhausted(&backend.proxy(&upstream));
 
-        match &backend {
-            Backend::Postgres(server) => assert_ne!(server.terminate_sessions(), 0),
-            Backend::Redis(server) => drop(server.command(&["CLIENT", "KILL", "TYPE", "normal"])),
+        // A login that was under way can survive the first attempt to disconnect.
+        proxy.wait_until("the store's connections are closed", || match &backend {
+            Backend::Postgres(server) => server.terminate_sessions() == 0,
+            Backend::Redis(server) => {
+                server.command(&["CLIENT", "KILL", "TYPE", "normal"]) == ":0\r\n"
+            }
             Backend::Memory | Backend::Embedded => unreachable!(),
-        }
+        });
 
         expect_cause(&proxy, &mut client, &Req::pay("new"), "store-unavailable");
         assert_eq!(upstream.executions_total(), 1);

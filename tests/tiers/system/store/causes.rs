@@ -16,7 +16,20 @@ use crate::support::{
 /// while the proxy notices the change.
 #[track_caller]
 fn expect_cause(proxy: &Proxy, upstream: &Upstream, cause: &str) {
+    expect_cause_after(|| (), proxy, upstream, cause);
+}
+
+/// Like [`expect_cause`], for a change that affects only new connections. `disconnect` is repeated
+/// whenever a payment succeeds, because a login that was under way can survive it.
+#[track_caller]
+fn expect_cause_after<T>(
+    disconnect: impl Fn() -> T,
+    proxy: &Proxy,
+    upstream: &Upstream,
+    cause: &str,
+) {
     let mut attempt = 0;
+    disconnect();
 
     proxy.wait_until(&format!("the cause is {cause:?}"), || {
         attempt += 1;
@@ -26,6 +39,9 @@ fn expect_cause(proxy: &Proxy, upstream: &Upstream, cause: &str) {
 
         let line = proxy.wait_log("the payment", |event| event["request_id"] == id);
         println!("{line}");
+        if response.status == 201 {
+            disconnect();
+        }
         if line["cause"] != cause {
             return false;
         }
@@ -56,9 +72,13 @@ fn stale_postgres_password() {
         .start();
 
     postgres.sql("ALTER ROLE secured PASSWORD 'new'");
-    postgres.terminate_sessions();
 
-    expect_cause(&proxy, &upstream, "the login to the store failed");
+    expect_cause_after(
+        || postgres.terminate_sessions(),
+        &proxy,
+        &upstream,
+        "the login to the store failed",
+    );
     expect_password_advice(&proxy);
 }
 
@@ -72,9 +92,14 @@ fn stale_redis_password() {
         .start();
 
     redis.command(&["ACL", "SETUSER", "proxy", "resetpass", ">new"]);
-    redis.command(&["CLIENT", "KILL", "USER", "proxy"]);
+    let disconnect = || redis.command(&["CLIENT", "KILL", "USER", "proxy"]);
 
-    expect_cause(&proxy, &upstream, "the login to the store failed");
+    expect_cause_after(
+        disconnect,
+        &proxy,
+        &upstream,
+        "the login to the store failed",
+    );
     expect_password_advice(&proxy);
 }
 
@@ -91,12 +116,20 @@ fn postgres_that_refuses_claims() {
     drop(lock);
 
     postgres.sql("ALTER DATABASE app SET default_transaction_read_only = on");
-    postgres.terminate_sessions();
-    expect_cause(&proxy, &upstream, "the store is read-only");
+    expect_cause_after(
+        || postgres.terminate_sessions(),
+        &proxy,
+        &upstream,
+        "the store is read-only",
+    );
 
     postgres.sql("ALTER ROLE app CONNECTION LIMIT 0");
-    postgres.terminate_sessions();
-    expect_cause(&proxy, &upstream, "the store has too many connections");
+    expect_cause_after(
+        || postgres.terminate_sessions(),
+        &proxy,
+        &upstream,
+        "the store has too many connections",
+    );
     assert!(row(&doctor(&proxy.config.file()).1, "store").contains("max_connections"));
 }
 
