@@ -77,6 +77,8 @@ pub(crate) struct AnswerGroup {
     pub(crate) outcome: Option<String>,
     pub(crate) problem: Option<String>,
     pub(crate) cause: Option<String>,
+    /// Whether the client had closed its connection, and so probably did not get the answer.
+    pub(crate) client_closed: bool,
     pub(crate) count: u64,
     /// When the latest of them ended, in RFC 3339 format.
     #[schemars(extend("format" = "date-time"))]

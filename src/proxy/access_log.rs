@@ -188,7 +188,7 @@ impl AccessLog {
 
     /// Returns whether the request counts as a recent answer. One that is passed through does so
     /// exactly if it has a header from which any route reads its key.
-    pub(super) fn has_key(&self) -> bool {
+    pub(crate) fn has_key(&self) -> bool {
         self.recent_answers.is_some()
     }
 
@@ -397,6 +397,7 @@ impl Drop for AccessLog {
                 outcome,
                 problem: self.problem,
                 cause: self.cause,
+                client_closed: self.client_closed,
             };
             recent_answers.add(answer, self.outcome, timestamp::now());
         }

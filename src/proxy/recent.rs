@@ -49,6 +49,7 @@ pub(super) struct Answer {
     pub(super) outcome: Option<&'static str>,
     pub(super) problem: Option<&'static str>,
     pub(super) cause: Option<&'static str>,
+    pub(super) client_closed: bool,
 }
 
 impl Answer {
@@ -144,6 +145,7 @@ impl RecentAnswers {
                 outcome: answer.outcome.map(str::to_owned),
                 problem: answer.problem.map(str::to_owned),
                 cause: answer.cause.map(str::to_owned),
+                client_closed: answer.client_closed,
                 count,
                 last_at: timestamp::rfc3339(group.last_at),
                 by_minute,
@@ -228,13 +230,14 @@ mod tests {
         outcome: Some("executed"),
         problem: None,
         cause: None,
+        client_closed: false,
     };
 
     const UNAVAILABLE: Answer = Answer {
         status: Some(StatusCode::SERVICE_UNAVAILABLE),
         outcome: Some("not-executed"),
         problem: Some("store-unavailable"),
-        cause: None,
+        ..PAID
     };
 
     fn at(minute: u64, second: u64) -> WallMillis {

@@ -131,7 +131,9 @@ impl Delivery {
             self.client.socket.reset_on_close();
         }
         guard.access.record_response(response.status());
-        guard.access.client_closed = AccessLog::is_enabled() && self.client.has_closed();
+        if guard.access.has_key() || AccessLog::is_enabled() {
+            guard.access.client_closed = self.client.has_closed();
+        }
 
         // The memory budget may shed a protected response only if the client can tell. For a
         // close-delimited body, that takes a TCP reset, which a Unix socket does not have.

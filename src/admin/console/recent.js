@@ -11,7 +11,7 @@ const SERIES = ["executed", "replayed", "neutral", "warning", "error"];
 
 const sum = (numbers) => numbers.reduce((total, number) => total + number, 0);
 const totalOf = (rows) => sum(rows.map(({ count }) => count));
-const isSuccess = ({ status }) => status >= 200 && status < 300;
+const isSuccess = ({ status, client_closed }) => status >= 200 && status < 300 && !client_closed;
 
 function isProtected(route, { outcome }) {
   if (outcome === "abandoned") return route.mode === "enforce";
@@ -25,7 +25,8 @@ function describe(group) {
   // A 2xx is listed only because it was not protected, so only the cause matters.
   if (cause && isSuccess(group)) return cause;
 
-  return `${status} ${problem ?? outcome}${cause ? `: ${cause}` : ""}`;
+  const text = `${status} ${problem ?? outcome}${cause ? `: ${cause}` : ""}`;
+  return group.client_closed ? `${text}, but the client had left` : text;
 }
 
 /** Returns the nodes that say what requests with a key have got on all routes. */

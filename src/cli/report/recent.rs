@@ -64,8 +64,9 @@ fn is_protected(route: &RouteReport, group: &AnswerGroup) -> bool {
     }
 }
 
+/// Returns whether the client got a 2xx.
 fn is_success(group: &AnswerGroup) -> bool {
-    matches!(group.status, Some(200..300))
+    matches!(group.status, Some(200..300)) && !group.client_closed
 }
 
 /// Describes a group as, for example, `503 store-unavailable: the store is unreachable`.
@@ -76,12 +77,17 @@ fn describe(group: &AnswerGroup) -> String {
 
     let name = group.problem.as_ref().or(group.outcome.as_ref());
     let name = name.map_or("", String::as_str);
-    match &group.cause {
+    let mut text = match &group.cause {
         // A 2xx is listed only because it was not protected, so only the cause matters.
         Some(cause) if is_success(group) => cause.clone(),
         Some(cause) => format!("{status} {name}: {cause}"),
         None => format!("{status} {name}"),
+    };
+
+    if group.client_closed {
+        text += ", but the client had left";
     }
+    text
 }
 
 /// The lines of one list, by route and description.
@@ -166,6 +172,7 @@ mod tests {
     fn route(name: &str, mode: &str, groups: &[Value]) -> RouteReport {
         let recent = groups.iter().cloned().map(|mut group| {
             group["by_minute"] = json!(vec![0; RECENT_MINUTES]);
+            group["client_closed"] = json!(group["status"].is_null());
             serde_json::from_value(group).unwrap()
         });
 

@@ -245,6 +245,27 @@ fn request_whose_client_has_left_is_counted() {
 }
 
 #[test]
+fn success_after_the_client_has_timed_out_is_listed_at_any_log_level() {
+    let (upstream, latch) = Upstream::with_latch();
+    let proxy = builder(&upstream, "").start();
+    let quiet = proxy.config.clone().set("log", "level = 'error'");
+    assert_eq!(proxy.reload_command(&quiet.toml(), &[]).code, 0);
+
+    let client = payment(0).begin(proxy.address());
+    latch.wait_for_waiters(1);
+    drop(client);
+    latch.open();
+
+    wait_for_recent(&proxy, "pay", &["1 201 executed"]);
+    assert_starts_with(
+        &proxy,
+        "In the last 15 minutes, 0 of 1 protected request got a 2xx. The others:\n     \
+         1  pay  201 executed, but the client had left",
+    );
+    assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
 fn answers_outlast_a_reload_unless_their_route_is_gone() {
     let upstream = Upstream::payments();
     let proxy = builder(&upstream, "").start();
