@@ -59,6 +59,10 @@ fn render(report: &Report) -> String {
     if report.problem_count() > 0 {
         text += &format!("\n{}\n", problems_text(report));
         text += &findings_text("problem", &report.problems);
+        for route in &report.routes {
+            let label = format!("{} has a problem", route.name.escape_debug());
+            text += &findings_text(&label, &route.problems);
+        }
     }
     if report.unknown_records > 0 {
         let unknown = output::pluralize(report.unknown_records, "unknown outcome");
@@ -116,7 +120,6 @@ fn route_text(route: &RouteReport) -> String {
         let setting = slice::from_ref(&route.lost_response);
         text += &findings_text("if the API does not answer", setting);
     }
-    text += &findings_text("problem", &route.problems);
     text += &findings_text("note", &route.notes);
     text
 }
