@@ -241,9 +241,10 @@ fn negotiate_body(head: &mut Parts, settings: &ForwardAuth) -> Result<(), AuthEr
 }
 
 /// Returns whether `status` refuses the caller, as the operation itself would have. Some APIs
-/// answer a malformed or expired token with 400 or 422.
+/// answer a malformed or expired token with 400 or 422, and any client can get a 431 for its
+/// cookies.
 fn is_denial(status: StatusCode) -> bool {
-    matches!(status.as_u16(), 400 | 401 | 403 | 422 | 429)
+    matches!(status.as_u16(), 400 | 401 | 403 | 422 | 429 | 431)
 }
 
 /// Returns how a response without an ID shows that nobody is logged in, or `None` if it does not.

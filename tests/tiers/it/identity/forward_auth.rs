@@ -152,7 +152,7 @@ fn refusals_and_failures_do_not_claim_the_key() {
             (Some("Token"), "log in")
         );
     }
-    for status in [400, 403, 422, 429] {
+    for status in [400, 403, 422, 429, 431] {
         upstream.set_script(Script::on_request(move |exchange| {
             let headers = [("Retry-After", "7"), ("Idempotency-Status", "executed")];
             exchange.respond(status, &headers, b"no");
