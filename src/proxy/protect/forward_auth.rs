@@ -76,8 +76,10 @@ pub(super) async fn look_up(
     negotiate_body(&mut head, settings).map_err(unavailable)?;
 
     let cache = &context.config.identities;
-    let cache_key = cache_key(&head, settings);
-    if let Some(identity) = cache.get(&cache_key, settings.cache_ttl) {
+    let cache_key = (!settings.cache_ttl.is_zero()).then(|| cache_key(&head, settings));
+    if let Some(key) = &cache_key
+        && let Some(identity) = cache.get(key, settings.cache_ttl)
+    {
         return Ok(Lookup::Accepted(Some(identity)));
     }
 
@@ -125,7 +127,9 @@ pub(super) async fn look_up(
         return Ok(Lookup::Accepted(None));
     }
 
-    cache.insert(cache_key, identity, sent_at);
+    if let Some(key) = cache_key {
+        cache.insert(key, identity, sent_at);
+    }
     Ok(Lookup::Accepted(Some(identity)))
 }
 
