@@ -18,13 +18,13 @@ USER = '{"id":"user_0d4214d29a58103a65974cb3","name":"Aanzng Lrqroxzif","email":
 
 
 class Scope(enum.Enum):
-    """How the callers are identified. Each value replaces the tutorial's `scope` and `forward_auth`."""
+    """How the callers are identified."""
 
-    # Most customers pay once, but the workload has one token, so the cache is off.
-    LOOKUP = r'\1\2, cache_ttl = "0s" }\n'
-    # The tutorial deletes both lines for credentials that never change.
-    TOKEN = ""
-    JWT = 'scope = ["jwt:sub"]\n'
+    # As in the tutorial's file. It caches no ID, so each request has a lookup.
+    LOOKUP = enum.auto()
+    # The tutorial's choice for credentials that never change.
+    TOKEN = enum.auto()
+    JWT = enum.auto()
 
 
 def read_message(name):
@@ -52,9 +52,10 @@ def configuration(admin_port, scope, encryption):
     """Returns the tutorial's file, with timeouts that a machine at full load can meet."""
     text = (DIRECTORY / "oncegate.toml").read_text()
     text = text.replace("[store]", '[store]\ntimeout = "10s"').replace("[defaults]", '[defaults]\nlease = "40s"')
-    text = re.sub(r"(?m)^(scope = .*\n)(forward_auth = .*) }\n", scope.value, text)
+    if scope is not Scope.LOOKUP:
+        text = re.sub(r"(?m)^(scope|forward_auth) = .*\n", "", text)
     if scope is Scope.JWT:
-        text += JWT_SECTION
+        text = text.replace("[defaults]", '[defaults]\nscope = ["jwt:sub"]') + JWT_SECTION
     if not encryption:
         text = re.sub(r"(?m)^encryption_key = .*", "", text)
     return f'admin.listen = "127.0.0.1:{admin_port}"\n{text}'
