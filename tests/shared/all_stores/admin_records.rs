@@ -43,7 +43,7 @@ fn resolved_with_response(backend: &Backend) {
     assert!(list_all(&proxy, "state=unknown").is_empty());
     proxy
         .send(&request)
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
 
     let listed = single_record(&proxy, "state=unknown");
     assert_eq!(
@@ -103,7 +103,7 @@ fn resolved_with_response(backend: &Backend) {
     );
     for _ in 0..2 {
         let replay = proxy.send(&request);
-        replay.expect(201, "", "replayed");
+        replay.assert_replayed(201);
         assert_eq!(
             (replay.text().as_str(), replay.header("content-type")),
             ("{\"id\":\"pay_1\"}", Some("application/json"))
@@ -122,7 +122,7 @@ fn resolved_with_response(backend: &Backend) {
     // The resolved record keeps its fingerprint.
     proxy
         .send(&request.body("other"))
-        .expect(422, "key-reused", "mismatch");
+        .assert_problem(422, "key-reused", "mismatch");
 }
 
 fn resolved_without_response(backend: &Backend) {
@@ -131,7 +131,7 @@ fn resolved_without_response(backend: &Backend) {
     let request = Req::pay("k1");
     proxy
         .send(&request)
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     let id = id_of(&single_record(&proxy, "state=unknown"));
     expect_transition(
         resolve(
@@ -144,7 +144,7 @@ fn resolved_without_response(backend: &Backend) {
     );
     proxy
         .send(&request)
-        .expect(409, "response-not-stored", "executed");
+        .assert_problem(409, "response-not-stored", "executed");
     let response = get(&proxy, &format!("/records/{id}")).json()["response"].clone();
     assert_eq!(
         response,
@@ -153,11 +153,11 @@ fn resolved_without_response(backend: &Backend) {
     // A status without a body is stored as a response.
     proxy
         .send(&Req::pay("k2"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     let second = id_of(&single_record(&proxy, "state=unknown"));
     let payload = json!({ "executed": true, "status": 204, "reason": "no response body" });
     expect_transition(resolve(&proxy, &second, payload), "unknown", "completed");
-    proxy.send(&Req::pay("k2")).expect(204, "", "replayed");
+    proxy.send(&Req::pay("k2")).assert_replayed(204);
     assert_eq!(
         (upstream.executions("k1"), upstream.executions("k2")),
         (1, 1)
@@ -179,17 +179,17 @@ fn not_executed(backend: &Backend) {
         let request = Req::pay(key);
         proxy
             .send(&request)
-            .expect(502, "outcome-unknown", "unknown");
+            .assert_problem(502, "outcome-unknown", "unknown");
         proxy
             .send(&request)
-            .expect(409, "outcome-unknown", "unknown");
+            .assert_problem(409, "outcome-unknown", "unknown");
         let id = id_of(&single_record(&proxy, "state=unknown"));
         expect_transition(post(&proxy, &id, action, &payload), "unknown", "free");
         expect_problem(post(&proxy, &id, action, &payload), 404, "No record");
         expect_problem(get(&proxy, &format!("/records/{id}")), 404, "No record");
         upstream.set_script(Script::pay());
-        proxy.send(&request).expect(201, "", "executed");
-        proxy.send(&request).expect(201, "", "replayed");
+        proxy.send(&request).assert_executed(201);
+        proxy.send(&request).assert_replayed(201);
         assert_eq!(
             upstream.executions(key),
             2,
@@ -202,7 +202,7 @@ fn completed(backend: &Backend) {
     let upstream = Upstream::payments();
     let proxy = backend.proxy(&upstream).start();
     let request = Req::pay("k1");
-    proxy.send(&request).expect(201, "", "executed");
+    proxy.send(&request).assert_executed(201);
     let id = id_of(&single_record(&proxy, "state=completed"));
     for executed in [true, false] {
         expect_problem(
@@ -211,9 +211,9 @@ fn completed(backend: &Backend) {
             "known",
         );
     }
-    proxy.send(&request).expect(201, "", "replayed");
+    proxy.send(&request).assert_replayed(201);
     expect_transition(release(&proxy, &id, false), "completed", "free");
-    proxy.send(&request).expect(201, "", "executed");
+    proxy.send(&request).assert_executed(201);
     assert_eq!(upstream.executions("k1"), 2);
 }
 
@@ -241,14 +241,14 @@ fn active_claim(backend: &Backend) {
     expect_problem(release(&proxy, &id, false), 409, "force");
     proxy
         .send(&request)
-        .expect(409, "in-progress", "in-progress");
+        .assert_problem(409, "in-progress", "in-progress");
 
     expect_transition(release(&proxy, &id, true), "claimed", "free");
     upstream.set_script(Script::pay());
-    proxy.send(&request).expect(201, "", "executed");
+    proxy.send(&request).assert_executed(201);
     latch.open();
     let late = first.response();
-    late.expect(201, "", "unrecorded");
+    late.assert_marked(201, "unrecorded");
     assert_eq!(late.text(), "the first");
 
     let report = proxy.wait_log("the report", |event| {
@@ -261,7 +261,7 @@ fn active_claim(backend: &Backend) {
         (&json!("ERROR"), Some(&json!(id))),
         "{report}"
     );
-    proxy.send(&request).expect(201, "", "replayed");
+    proxy.send(&request).assert_replayed(201);
     assert_eq!(upstream.executions("k1"), 2);
 }
 
@@ -296,11 +296,11 @@ fn force_released(backend: &Backend) {
     proxy.wait_log_text("the lease is no longer renewed");
     assert!(list_all(&proxy, "state=claimed").is_empty());
     upstream.set_script(Script::pay());
-    proxy.send(&request).expect(201, "", "executed");
+    proxy.send(&request).assert_executed(201);
     assert_eq!(upstream.executions("k1"), 2);
     latch.open();
-    first.response().expect(201, "", "unrecorded");
-    proxy.send(&request).expect(201, "", "replayed");
+    first.response().assert_marked(201, "unrecorded");
+    proxy.send(&request).assert_replayed(201);
 }
 
 fn concurrent_resolutions(backend: &Backend) {
@@ -311,7 +311,7 @@ fn concurrent_resolutions(backend: &Backend) {
         let request = Req::pay(&format!("k{round}"));
         proxy
             .send(&request)
-            .expect(502, "outcome-unknown", "unknown");
+            .assert_problem(502, "outcome-unknown", "unknown");
         let id = id_of(&single_record(&proxy, "state=unknown"));
         let statuses = parallel(6, |operator| {
             let payload = if operator.is_multiple_of(2) {
@@ -336,10 +336,10 @@ fn concurrent_resolutions(backend: &Backend) {
         upstream.set_script(Script::pay());
         let retry = proxy.send(&request);
         if winners[0].is_multiple_of(2) {
-            retry.expect(200, "", "replayed");
+            retry.assert_replayed(200);
             assert_eq!(retry.text(), winners[0].to_string());
         } else {
-            retry.expect(201, "", "executed");
+            retry.assert_executed(201);
         }
         release(&proxy, &id, false);
     }
@@ -350,7 +350,7 @@ fn invalid_requests(backend: &Backend) {
     let proxy = backend.proxy(&upstream).start();
     proxy
         .send(&Req::pay("k1"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     let id = id_of(&single_record(&proxy, "state=unknown"));
     let missing_id = "0".repeat(64);
     for (path, part) in [
@@ -465,7 +465,7 @@ fn invalid_requests(backend: &Backend) {
     // None of these requests changed the record.
     proxy
         .send(&Req::pay("k1"))
-        .expect(409, "outcome-unknown", "unknown");
+        .assert_problem(409, "outcome-unknown", "unknown");
     assert_eq!(single_record(&proxy, "state=unknown")["id"], json!(id));
     assert_eq!(upstream.executions("k1"), 1);
 }
@@ -482,14 +482,16 @@ fn pages(backend: &Backend) {
         for number in 0..30 {
             proxy
                 .send(&Req::pay(&format!("p{client}-{number}")))
-                .expect(201, "", "executed");
+                .assert_executed(201);
         }
     });
     upstream.set_script(execute_and_disconnect());
     for number in 0..7 {
-        proxy
-            .send(&refund(&format!("r{number}")))
-            .expect(502, "outcome-unknown", "unknown");
+        proxy.send(&refund(&format!("r{number}"))).assert_problem(
+            502,
+            "outcome-unknown",
+            "unknown",
+        );
     }
     upstream.set_script(Script::pay());
     // Add records while paginating. Each existing record must appear on exactly one page.
@@ -507,7 +509,7 @@ fn pages(backend: &Backend) {
             added += 1;
             proxy
                 .send(&Req::pay(&format!("n{added}")))
-                .expect(201, "", "executed");
+                .assert_executed(201);
         }
         match page["cursor"].as_str() {
             Some(next) => next.clone_into(&mut cursor),
@@ -574,7 +576,7 @@ fn killed(backend: &Backend) {
     expect_transition(resolve(&proxy, &id, payload), "unknown", "completed");
     latch.open();
     let replay = proxy.send(&Req::pay("k1"));
-    replay.expect(200, "", "replayed");
+    replay.assert_replayed(200);
     assert_eq!(replay.text(), "paid");
     assert_eq!(upstream.executions("k1"), 1);
 }

@@ -31,7 +31,7 @@ fn two_callers(backend: &Backend) {
     // A 422 here would reveal that another caller uses the key.
     proxy
         .send(&Req::pay("k1").auth("c").body("{}"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     assert_eq!(upstream.executions("k1"), 4);
 }
 
@@ -43,20 +43,18 @@ fn caller_changed(backend: &Backend) {
     let mut first = Req::pay("k1").auth(&old).begin(proxy.address());
     upstream.wait_requests(1);
     let rejected = proxy.send(&Req::pay("k1").auth(&new));
-    rejected.expect(409, "caller-changed", "mismatch");
+    rejected.assert_problem(409, "caller-changed", "mismatch");
     latch.open();
-    first.response().expect(201, "", "executed");
+    first.response().assert_executed(201);
     proxy
         .send(&Req::pay("k1").auth(&new))
-        .expect(409, "caller-changed", "mismatch");
+        .assert_problem(409, "caller-changed", "mismatch");
     // Credentials are checked before the fingerprint, so the response reveals nothing about the
     // original request.
     proxy
         .send(&Req::pay("k1").auth(&new).body("{}"))
-        .expect(409, "caller-changed", "mismatch");
-    proxy
-        .send(&Req::pay("k1").auth(&old))
-        .expect(201, "", "replayed");
+        .assert_problem(409, "caller-changed", "mismatch");
+    proxy.send(&Req::pay("k1").auth(&old)).assert_replayed(201);
     assert_eq!(upstream.executions("k1"), 1);
     // The same applies when the outcome is unknown.
     upstream.set_script(Script::on_request(|exchange| {
@@ -65,13 +63,11 @@ fn caller_changed(backend: &Backend) {
     }));
     proxy
         .send(&Req::pay("k2").auth(&old))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     proxy
         .send(&Req::pay("k2").auth(&new))
-        .expect(409, "caller-changed", "mismatch");
+        .assert_problem(409, "caller-changed", "mismatch");
     // The new token can use new keys.
     upstream.set_script(Script::pay());
-    proxy
-        .send(&Req::pay("k3").auth(&new))
-        .expect(201, "", "executed");
+    proxy.send(&Req::pay("k3").auth(&new)).assert_executed(201);
 }

@@ -35,7 +35,9 @@ fn absent_record(backend: &Backend) {
 
     let other_body = payment("k1").body("{}");
     for request in [other_body.clone(), cancel(other_body)] {
-        proxy.send(&request).expect(422, "key-reused", "mismatch");
+        proxy
+            .send(&request)
+            .assert_problem(422, "key-reused", "mismatch");
     }
     assert_eq!(upstream.connections(), 0);
 
@@ -60,7 +62,7 @@ fn probe_shows_absence(backend: &Backend) {
     let proxy = with_probe(builder, "0s").start();
     proxy
         .send(&payment("k1"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
 
     expect_cancelled(&proxy.send(&cancel(payment("k1"))));
     expect_cancelled(&proxy.send(&payment("k1")));
@@ -84,7 +86,7 @@ fn purge_by_status(backend: &Backend) {
         let output = purge(&proxy, &format!("--status 410 --all-ages {action}"));
         assert!(output.contains("includes cancellations"), "{output}");
     }
-    proxy.send(&payment("k1")).expect(201, "", "executed");
+    proxy.send(&payment("k1")).assert_executed(201);
     assert_eq!(upstream.executions_total(), 1);
 }
 

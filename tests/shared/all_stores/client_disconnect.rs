@@ -48,7 +48,7 @@ fn truncated_upload(backend: &Backend) {
             .try_response_to("POST")
             .is_none_or(|response| response.status == 400)
     );
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     assert_eq!(upstream.requests().len(), 1);
 }
 
@@ -70,7 +70,7 @@ fn disconnect_during_execution(backend: &Backend) {
     for key in ["reset", "h2"] {
         proxy
             .send(&Req::pay(key))
-            .expect(409, "in-progress", "in-progress");
+            .assert_problem(409, "in-progress", "in-progress");
     }
     assert!(
         (0..upstream.connections()).all(|index| !upstream.is_closed(index)),
@@ -80,7 +80,7 @@ fn disconnect_during_execution(backend: &Backend) {
     for key in ["reset", "h2"] {
         proxy
             .send_until_not(&Req::pay(key), "in-progress")
-            .expect(201, "", "replayed");
+            .assert_replayed(201);
         assert_eq!(upstream.executions(key), 1);
     }
 }

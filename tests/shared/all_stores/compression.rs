@@ -29,9 +29,9 @@ fn compressed_round_trip(backend: &Backend) {
     }));
     let proxy = backend.proxy(&upstream).start();
     let first = proxy.send(&Req::pay("k1"));
-    assert!(first.expect(200, "", "executed").text() == payments);
+    assert!(first.assert_executed(200).text() == payments);
     let replay = proxy.send(&Req::pay("k1"));
-    assert!(replay.expect(200, "", "replayed").text() == payments);
+    assert!(replay.assert_replayed(200).text() == payments);
     assert_eq!(
         replay.header("content-length"),
         Some(payments.len().to_string()).as_deref()

@@ -35,14 +35,14 @@ fn fifty_duplicates(backend: &Backend) {
         .filter(|response| response.status == 201)
         .collect();
     assert_eq!(winners.len(), 1);
-    winners[0].expect(201, "", "executed");
+    winners[0].assert_executed(201);
     for response in responses.iter().filter(|response| response.status != 201) {
-        response.expect(409, "in-progress", "in-progress");
+        response.assert_problem(409, "in-progress", "in-progress");
         let seconds: u32 = response.header("retry-after").unwrap().parse().unwrap();
         assert!((1..=30).contains(&seconds));
     }
     assert_eq!(upstream.executions("k1"), 1);
-    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("k1")).assert_replayed(201);
 }
 
 fn different_keys(backend: &Backend) {
@@ -67,6 +67,6 @@ fn different_keys(backend: &Backend) {
         "{responses:?}"
     );
     latch.open();
-    slow.response().expect(201, "", "executed");
+    slow.response().assert_executed(201);
     assert_eq!(upstream.executions_total(), 21);
 }

@@ -18,7 +18,7 @@ fn show_response(backend: &Backend) {
     let upstream = secret_upstream();
     let builder = backend.proxy(&upstream);
     let first = with_keys(builder.clone(), &format!("{KEY:?}")).start();
-    first.send(&Req::pay("k1")).expect(201, "", "executed");
+    first.send(&Req::pay("k1")).assert_executed(201);
     let path = format!("/records/{}/response", id_of(&single_record(&first, "")));
 
     let builder = builder.set("admin", "show_responses = true");
@@ -34,22 +34,22 @@ fn rotate_keys(backend: &Backend) {
     let builder = backend.proxy(&upstream);
     let request = Req::pay("k1");
     let first = with_keys(builder.clone(), &format!("{KEY:?}")).start();
-    first.send(&request).expect(201, "", "executed");
-    first.send(&request).expect(201, "", "replayed");
+    first.send(&request).assert_executed(201);
+    first.send(&request).assert_replayed(201);
 
     // After a rotation, the old key still decrypts.
     let rotated = restart_with_keys(&builder, first, &format!("[{OTHER:?}, {KEY:?}]"));
-    rotated.send(&request).expect(201, "", "replayed");
-    rotated.send(&Req::pay("k2")).expect(201, "", "executed");
+    rotated.send(&request).assert_replayed(201);
+    rotated.send(&Req::pay("k2")).assert_executed(201);
 
     // Turn encryption off and on again.
     let off = restart_with_keys(&builder, rotated, &format!("[\"\", {KEY:?}, {OTHER:?}]"));
-    off.send(&request).expect(201, "", "replayed");
-    off.send(&Req::pay("k2")).expect(201, "", "replayed");
-    off.send(&Req::pay("k3")).expect(201, "", "executed");
+    off.send(&request).assert_replayed(201);
+    off.send(&Req::pay("k2")).assert_replayed(201);
+    off.send(&Req::pay("k3")).assert_executed(201);
     let on = restart_with_keys(&builder, off, &format!("[{KEY:?}, {OTHER:?}, \"\"]"));
     for key in ["k1", "k2", "k3"] {
-        on.send(&Req::pay(key)).expect(201, "", "replayed");
+        on.send(&Req::pay(key)).assert_replayed(201);
         assert_eq!(upstream.executions(key), 1);
     }
 }
@@ -60,12 +60,12 @@ fn remove_key(backend: &Backend) {
     let builder = backend.proxy(&upstream).defaults("unknown = \"retry\"");
     let old = with_keys(builder.clone(), &format!("{OTHER:?}")).start();
     let both = restart_with_keys(&builder, old, &format!("[{KEY:?}, {OTHER:?}]"));
-    both.send(&Req::pay("k1")).expect(201, "", "executed");
+    both.send(&Req::pay("k1")).assert_executed(201);
     let without = restart_with_keys(&builder, both, &format!("{OTHER:?}"));
     assert_unreadable(&without, &Req::pay("k1"));
     without.wait_log_text("which is not listed in store.encryption_key");
     let back = restart_with_keys(&builder, without, &format!("[{KEY:?}, {OTHER:?}]"));
-    back.send(&Req::pay("k1")).expect(201, "", "replayed");
+    back.send(&Req::pay("k1")).assert_replayed(201);
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -74,12 +74,12 @@ fn unencrypted_record(backend: &Backend) {
     let builder = backend.proxy(&upstream);
     let encrypting = with_keys(builder.clone(), &format!("{KEY:?}")).start();
     let plain = restart_with_keys(&builder, encrypting, &format!("[\"\", {KEY:?}]"));
-    plain.send(&Req::pay("k1")).expect(201, "", "executed");
+    plain.send(&Req::pay("k1")).assert_executed(201);
     let strict = restart_with_keys(&builder, plain, &format!("{KEY:?}"));
     assert_unreadable(&strict, &Req::pay("k1"));
     strict.wait_log_text("the stored response is not encrypted");
     let lenient = restart_with_keys(&builder, strict, &format!("[{KEY:?}, \"\"]"));
-    lenient.send(&Req::pay("k1")).expect(201, "", "replayed");
+    lenient.send(&Req::pay("k1")).assert_replayed(201);
     assert_eq!(upstream.executions("k1"), 1);
 }
 

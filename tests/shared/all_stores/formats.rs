@@ -201,7 +201,7 @@ fn check_sample(backend: &Backend, sample: &str, configure: fn(ProxyBuilder) -> 
     for (name, _, request) in &operations {
         let retry = proxy.send(request);
         if *name == "lost" {
-            retry.expect(409, "outcome-unknown", "unknown");
+            retry.assert_problem(409, "outcome-unknown", "unknown");
         } else {
             assert_eq!(
                 (retry.idempotency_status(), retry.text()),
@@ -219,7 +219,7 @@ fn check_sample(backend: &Backend, sample: &str, configure: fn(ProxyBuilder) -> 
     let unknown = list_all(&proxy, "state=unknown");
     assert_eq!(unknown.len(), 1, "{unknown:?}");
     assert_eq!(unknown[0]["references"]["json:/id"], "7", "{unknown:?}");
-    proxy.send(&Req::pay("new")).expect(201, "", "executed");
+    proxy.send(&Req::pay("new")).assert_executed(201);
 
     stop(proxy);
     assert!(store.settings()["store_id"].is_string());

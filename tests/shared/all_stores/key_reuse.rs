@@ -87,11 +87,11 @@ fn every_state(backend: &Backend) {
     }
     proxy
         .send(&Req::pay("k1"))
-        .expect(409, "in-progress", "in-progress");
+        .assert_problem(409, "in-progress", "in-progress");
 
     // Completed.
     latch.open();
-    client.response().expect(201, "", "executed");
+    client.response().assert_executed(201);
     for (name, other) in differing_requests("k1") {
         let response = proxy.send(&other);
         assert_eq!(
@@ -100,7 +100,7 @@ fn every_state(backend: &Backend) {
             "{name}, completed"
         );
     }
-    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("k1")).assert_replayed(201);
 
     // Unknown.
     upstream.set_script(Script::on_request(|exchange| {
@@ -109,7 +109,7 @@ fn every_state(backend: &Backend) {
     }));
     proxy
         .send(&Req::pay("k2"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     for (name, other) in differing_requests("k2") {
         let response = proxy.send(&other);
         assert_eq!(

@@ -29,7 +29,7 @@ fn list_show_resolve(backend: &Backend) {
     for key in ["k1", "k2", "k3"] {
         proxy
             .send(&Req::pay(key))
-            .expect(502, "outcome-unknown", "unknown");
+            .assert_problem(502, "outcome-unknown", "unknown");
     }
     let table = expect_success(keys(&proxy, &["list", "--state", "unknown"]));
     let lines: Vec<&str> = table.lines().collect();

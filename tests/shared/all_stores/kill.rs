@@ -32,24 +32,24 @@ fn during_execution(backend: &Backend) {
     // On Redis the lease may still be valid. The embedded store marks all claims as unknown at
     // startup.
     if retry.problem_type() != "outcome-unknown" {
-        retry.expect(409, "in-progress", "in-progress");
+        retry.assert_problem(409, "in-progress", "in-progress");
     }
     proxy
         .send_until_not(&request, "in-progress")
-        .expect(409, "outcome-unknown", "unknown");
+        .assert_problem(409, "outcome-unknown", "unknown");
     latch.open();
     proxy
         .send(&request)
-        .expect(409, "outcome-unknown", "unknown");
+        .assert_problem(409, "outcome-unknown", "unknown");
     // Other keys are unaffected.
     upstream.set_script(Script::pay());
-    proxy.send(&Req::pay("k2")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k2")).assert_executed(201);
     proxy.kill_9();
     proxy.restart();
     proxy
         .send(&request)
-        .expect(409, "outcome-unknown", "unknown");
-    proxy.send(&Req::pay("k2")).expect(201, "", "replayed");
+        .assert_problem(409, "outcome-unknown", "unknown");
+    proxy.send(&Req::pay("k2")).assert_replayed(201);
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -60,10 +60,10 @@ fn during_upload(backend: &Backend) {
     let mut client = proxy.connect();
     client.send(&request.bytes()[..50_000]);
     // A full round trip gives the proxy time to read the partial upload.
-    proxy.send(&Req::pay("other")).expect(201, "", "executed");
+    proxy.send(&Req::pay("other")).assert_executed(201);
     proxy.kill_9();
     proxy.restart();
-    proxy.send(&request).expect(201, "", "executed");
+    proxy.send(&request).assert_executed(201);
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -97,7 +97,7 @@ fn many_kills(backend: &Backend) {
             let response = proxy.send_until_not(&Req::pay(&key), "in-progress");
             match response.status {
                 201 => assert_eq!(response.text(), "{\"paid\":1}", "{key}"),
-                409 => drop(response.expect(409, "outcome-unknown", "unknown")),
+                409 => drop(response.assert_problem(409, "outcome-unknown", "unknown")),
                 other => panic!("{key}: {other}"),
             }
             assert!(

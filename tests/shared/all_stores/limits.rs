@@ -40,26 +40,26 @@ fn replay_over_memory_limit(backend: &Backend) {
         .proxy(&upstream)
         .set("limits", "body_memory = \"1MiB\"")
         .start();
-    proxy.send(&Req::pay("large")).expect(201, "", "executed");
+    proxy.send(&Req::pay("large")).assert_executed(201);
     proxy.wait_until("body memory is released", || body_memory(&proxy) == 0.0);
     let mut blocked = Req::pay("held")
         .body(vec![b'x'; 800_000])
         .begin(proxy.address());
     upstream.wait_requests(2);
     let rejected = proxy.send(&Req::pay("large"));
-    rejected.expect(503, "overloaded", "not-executed");
+    rejected.assert_problem(503, "overloaded", "not-executed");
     assert!(rejected.has_header("retry-after"));
     // A mismatch does not load the stored response, so it needs no memory.
     proxy
         .send(&Req::pay("large").body("{}"))
-        .expect(422, "key-reused", "mismatch");
+        .assert_problem(422, "key-reused", "mismatch");
     latch.open();
-    blocked.response().expect(201, "", "executed");
+    blocked.response().assert_executed(201);
     proxy.wait_until("body memory is released", || body_memory(&proxy) == 0.0);
     assert_eq!(
         proxy
             .send(&Req::pay("large"))
-            .expect(201, "", "replayed")
+            .assert_replayed(201)
             .body
             .len(),
         600_000
@@ -76,7 +76,7 @@ fn takeover_over_memory_limit(backend: &Backend) {
         .set("limits", "body_memory = \"1MiB\"")
         .defaults("unknown = \"retry\"")
         .start();
-    proxy.send(&Req::pay("large")).expect(502, "", "unknown");
+    proxy.send(&Req::pay("large")).assert_marked(502, "unknown");
     proxy.wait_until("body memory is released", || body_memory(&proxy) == 0.0);
     let mut blocked = Req::pay("held")
         .body(vec![b'x'; 800_000])
@@ -84,9 +84,9 @@ fn takeover_over_memory_limit(backend: &Backend) {
     upstream.wait_requests(2);
     proxy
         .send(&Req::pay("large"))
-        .expect(503, "overloaded", "not-executed");
+        .assert_problem(503, "overloaded", "not-executed");
     latch.open();
-    blocked.response().expect(201, "", "executed");
+    blocked.response().assert_executed(201);
     proxy.wait_until("body memory is released", || body_memory(&proxy) == 0.0);
     // A takeover keeps the previous record in memory in case it has to be restored.
     let (latch, release) = (Latch::new(), Latch::new());
@@ -102,7 +102,7 @@ fn takeover_over_memory_limit(backend: &Backend) {
         body_memory(&proxy) >= 600_000.0
     });
     release.open();
-    retry.response().expect(201, "", "executed");
+    retry.response().assert_executed(201);
     proxy.wait_until("body memory is released", || body_memory(&proxy) == 0.0);
 }
 
@@ -119,7 +119,7 @@ fn route_execution_limit(backend: &Backend) {
         .defaults("max_executions = 1")
         .route("name = \"other\"\npath = \"/other\"")
         .start();
-    proxy.send(&Req::pay("known")).expect(201, "", "executed");
+    proxy.send(&Req::pay("known")).assert_executed(201);
     let script_latch = latch.clone();
     upstream.set_script(Script::on_request(move |exchange| {
         script_latch.wait();
@@ -129,17 +129,17 @@ fn route_execution_limit(backend: &Backend) {
     latch.wait_for_waiters(1);
     for _ in 0..3 {
         let rejected = proxy.send(&Req::pay("beyond"));
-        rejected.expect(503, "overloaded", "not-executed");
+        rejected.assert_problem(503, "overloaded", "not-executed");
         assert!(rejected.has_header("retry-after"));
     }
     // Retries are not new executions.
-    proxy.send(&Req::pay("known")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("known")).assert_replayed(201);
     proxy
         .send(&Req::pay("known").body("other"))
-        .expect(422, "key-reused", "mismatch");
+        .assert_problem(422, "key-reused", "mismatch");
     proxy
         .send(&Req::pay("running"))
-        .expect(409, "in-progress", "in-progress");
+        .assert_problem(409, "in-progress", "in-progress");
     // The limit is per route.
     let mut other = Req::post("/other")
         .auth("a")
@@ -148,9 +148,9 @@ fn route_execution_limit(backend: &Backend) {
     latch.wait_for_waiters(2);
     latch.open();
     for client in [&mut running, &mut other] {
-        client.response().expect(201, "", "executed");
+        client.response().assert_executed(201);
     }
-    proxy.send(&Req::pay("beyond")).expect(201, "", "executed");
+    proxy.send(&Req::pay("beyond")).assert_executed(201);
     assert_eq!(
         (
             upstream.executions("beyond"),
@@ -192,11 +192,11 @@ fn execution_limit_under_contention(backend: &Backend) {
     assert_eq!(executed, 3, "{responses:?}");
     for (index, response) in responses {
         if response.idempotency_status() != "executed" {
-            response.expect(503, "overloaded", "not-executed");
+            response.assert_problem(503, "overloaded", "not-executed");
             // A rejected key is still unclaimed.
             proxy
                 .send(&Req::pay(&format!("k{index}")))
-                .expect(201, "", "executed");
+                .assert_executed(201);
         }
         assert_eq!(upstream.executions(&format!("k{index}")), 1);
     }
@@ -209,7 +209,7 @@ fn new_key_rate_limit(backend: &Backend) {
         .set("limits", "new_keys_per_caller = 1")
         .start();
     let key = |index: usize| Req::pay(&format!("k{index}"));
-    proxy.send(&key(0)).expect(201, "", "executed");
+    proxy.send(&key(0)).assert_executed(201);
     let responses = parallel(30, |index| proxy.send(&key(index + 1)));
     let rejected: Vec<_> = responses
         .iter()
@@ -222,7 +222,7 @@ fn new_key_rate_limit(backend: &Backend) {
         rejected.len()
     );
     for response in &rejected {
-        response.expect(503, "overloaded", "not-executed");
+        response.assert_problem(503, "overloaded", "not-executed");
         assert!(response.has_header("retry-after"));
     }
     assert_eq!(
@@ -234,13 +234,13 @@ fn new_key_rate_limit(backend: &Backend) {
     let mut rate_limited = 0;
     for round in 0..20 {
         rate_limited += usize::from(proxy.send(&Req::pay(&format!("more{round}"))).status == 503);
-        proxy.send(&key(0)).expect(201, "", "replayed");
+        proxy.send(&key(0)).assert_replayed(201);
         proxy
             .send(&key(0).body("other"))
-            .expect(422, "key-reused", "mismatch");
+            .assert_problem(422, "key-reused", "mismatch");
         proxy
             .send(&key(0).auth(&format!("b{round}")))
-            .expect(201, "", "executed");
+            .assert_executed(201);
     }
     assert!(
         rate_limited >= 10,
@@ -254,6 +254,6 @@ fn new_key_rate_limit(backend: &Backend) {
         + 1;
     proxy
         .send_until_not(&key(first), "overloaded")
-        .expect(201, "", "executed");
+        .assert_executed(201);
     assert_eq!(upstream.executions(&format!("k{first}")), 1);
 }

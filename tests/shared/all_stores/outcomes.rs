@@ -35,19 +35,19 @@ fn never_sent(backend: &Backend) {
     let request = Req::pay("refused");
     proxy
         .send(&request)
-        .expect(502, "upstream-unreachable", "not-executed");
+        .assert_problem(502, "upstream-unreachable", "not-executed");
     proxy
         .send(&request)
-        .expect(502, "upstream-unreachable", "not-executed");
+        .assert_problem(502, "upstream-unreachable", "not-executed");
     upstream.restart();
-    proxy.send(&request).expect(201, "", "executed");
+    proxy.send(&request).assert_executed(201);
     assert!(proxy.send(&request).is_replay());
     assert_eq!(upstream.executions("refused"), 1);
 
     // A pooled connection that closed while idle is replaced transparently.
     proxy.wait_for_reuse();
     upstream.close_idle();
-    proxy.send(&Req::pay("stale")).expect(201, "", "executed");
+    proxy.send(&Req::pay("stale")).assert_executed(201);
     assert_eq!(upstream.executions("stale"), 1);
 
     // Connect timeout and DNS failure.
@@ -105,8 +105,8 @@ fn status_in_store(backend: &Backend) {
         416, 418, 422, 424, 451, 499, 500, 501, 505, 507, 508, 511, 527, 599,
     ] {
         let (first, retry, executions) = status_twice(&upstream, &proxy, &status.to_string());
-        first.expect(status, "", "executed");
-        retry.expect(status, "", "replayed");
+        first.assert_executed(status);
+        retry.assert_replayed(status);
         assert_eq!(retry.body, first.body);
         assert_eq!(executions, 1, "status {status}");
     }
@@ -126,7 +126,7 @@ fn status_in_release(backend: &Backend) {
         let status = target[..3].parse().unwrap();
         let (first, retry, executions) = status_twice(&upstream, &proxy, &target);
         for response in [&first, &retry] {
-            response.expect(status, "", "released");
+            response.assert_released(status);
             assert_eq!(response.text(), format!("status {status}"));
         }
         assert_eq!(executions, 2, "status {target}");
@@ -137,9 +137,9 @@ fn status_in_unknown(backend: &Backend) {
     let (upstream, proxy) = start_with_status_upstream(backend);
     for status in [408, 502, 503, 504, 520, 522, 524, 530, 600, 999] {
         let (first, retry, executions) = status_twice(&upstream, &proxy, &status.to_string());
-        first.expect(status, "", "unknown");
+        first.assert_marked(status, "unknown");
         assert_eq!(first.text(), format!("status {status}"));
-        retry.expect(409, "outcome-unknown", "unknown");
+        retry.assert_problem(409, "outcome-unknown", "unknown");
         assert_eq!(executions, 1, "status {status}");
     }
 }
@@ -206,8 +206,10 @@ fn connection_lost(backend: &Backend) {
         exchange.close();
     }));
     let (key, response) = proxy.send_until_reused(&upstream, Req::pay);
-    response.expect(LOST.0, LOST.1, LOST.2);
-    proxy.send(&Req::pay(&key)).expect(HELD.0, HELD.1, HELD.2);
+    response.assert_summary(LOST.0, LOST.1, LOST.2);
+    proxy
+        .send(&Req::pay(&key))
+        .assert_summary(HELD.0, HELD.1, HELD.2);
     assert_eq!(
         upstream.executions(&key),
         1,
@@ -219,8 +221,12 @@ fn connection_lost(backend: &Backend) {
         exchange.reset();
     }));
     let large = Req::pay("partly").body(vec![b'x'; 900_000]);
-    proxy.send(&large).expect(502, "outcome-unknown", "unknown");
-    proxy.send(&large).expect(409, "outcome-unknown", "unknown");
+    proxy
+        .send(&large)
+        .assert_problem(502, "outcome-unknown", "unknown");
+    proxy
+        .send(&large)
+        .assert_problem(409, "outcome-unknown", "unknown");
     assert_eq!(upstream.executions("partly"), 0);
 }
 
@@ -238,10 +244,10 @@ fn response_timeout(backend: &Backend) {
         .start();
     let request = Req::pay("late");
     let first = proxy.send(&request);
-    first.expect(504, "outcome-unknown", "in-progress");
+    first.assert_problem(504, "outcome-unknown", "in-progress");
     assert_retry_after(&first);
     let retry = proxy.send(&request);
-    retry.expect(409, "in-progress", "in-progress");
+    retry.assert_problem(409, "in-progress", "in-progress");
     assert_retry_after(&retry);
     upstream.wait_executions(1);
     assert!(
@@ -250,7 +256,7 @@ fn response_timeout(backend: &Backend) {
     );
     latch.open();
     let late = proxy.send_until_not(&request, "in-progress");
-    late.expect(201, "", "replayed");
+    late.assert_replayed(201);
     assert_eq!(late.text(), "late");
     assert_eq!(upstream.executions("late"), 1);
 
@@ -268,7 +274,7 @@ fn response_timeout(backend: &Backend) {
     assert_eq!(proxy.send(&request).status, 504);
     proxy
         .send_until_not(&request, "in-progress")
-        .expect(409, "outcome-unknown", "unknown");
+        .assert_problem(409, "outcome-unknown", "unknown");
     assert_eq!(upstream.executions("never"), 1);
 }
 
@@ -299,10 +305,10 @@ fn truncated_body(backend: &Backend) {
     upstream.set_script(truncated(201));
     let request = Req::pay("store");
     let first = proxy.send(&request);
-    first.expect(502, "response-not-stored", "executed");
+    first.assert_problem(502, "response-not-stored", "executed");
     assert_eq!(first.json()["original_status"], 201);
     let retry = proxy.send(&request);
-    retry.expect(409, "response-not-stored", "executed");
+    retry.assert_problem(409, "response-not-stored", "executed");
     assert_eq!(retry.json()["original_status"], 201);
     assert_eq!(upstream.executions("store"), 1);
 
@@ -364,7 +370,7 @@ fn truncated_body(backend: &Backend) {
     );
     proxy
         .send(&request)
-        .expect(409, "response-not-stored", "executed");
+        .assert_problem(409, "response-not-stored", "executed");
     assert_eq!(upstream.executions("streaming"), 1);
 }
 
@@ -384,17 +390,17 @@ fn not_stored(backend: &Backend) {
         .defaults("max_response_body = \"1KiB\"")
         .start();
     let fits = Req::post("/1024").auth("a").key("fits");
-    proxy.send(&fits).expect(201, "", "executed");
+    proxy.send(&fits).assert_executed(201);
     let replay = proxy.send(&fits);
-    replay.expect(201, "", "replayed");
+    replay.assert_replayed(201);
     assert_eq!(replay.body.len(), 1024);
     for (key, size) in [("one more", 1025), ("many more", 3_000_000)] {
         let request = Req::post(&format!("/{size}")).auth("a").key(key);
         let first = proxy.send(&request);
-        first.expect(201, "", "executed");
+        first.assert_executed(201);
         assert_eq!((first.body.len(), first.complete), (size, true));
         let retry = proxy.send(&request);
-        retry.expect(409, "response-not-stored", "executed");
+        retry.assert_problem(409, "response-not-stored", "executed");
         assert_eq!(retry.json()["original_status"], 201);
         assert_eq!(upstream.executions(key), 1);
     }
@@ -425,13 +431,13 @@ fn slow_response(backend: &Backend) {
             client.read_until(format!("line {index}\n").as_bytes());
             proxy
                 .send(&request)
-                .expect(409, "in-progress", "in-progress");
+                .assert_problem(409, "in-progress", "in-progress");
             latch.release_one();
         }
         client.read_until(b"0\r\n\r\n");
         let replay = proxy.send(&request);
         assert_eq!(
-            replay.expect(200, "", "replayed").header("content-type"),
+            replay.assert_replayed(200).header("content-type"),
             Some(content_type)
         );
         assert_eq!(
@@ -455,11 +461,11 @@ fn client_disconnected(backend: &Backend) {
     drop(client);
     proxy
         .send(&request)
-        .expect(409, "in-progress", "in-progress");
+        .assert_problem(409, "in-progress", "in-progress");
     latch.open();
     proxy
         .send_until_not(&request, "in-progress")
-        .expect(201, "", "replayed");
+        .assert_replayed(201);
     assert_eq!(upstream.executions("gone"), 1);
     assert_eq!(upstream.requests().len(), 1);
 }
@@ -483,13 +489,13 @@ fn proxy_killed(backend: &Backend) {
     let retry = proxy.send_until_not(&request, "in-progress");
     if matches!(backend, Backend::Memory) {
         // The memory store loses its records when the process exits.
-        retry.expect(201, "", "executed");
+        retry.assert_executed(201);
         assert_eq!(upstream.executions("killed"), 2);
     } else {
-        retry.expect(409, "outcome-unknown", "unknown");
+        retry.assert_problem(409, "outcome-unknown", "unknown");
         proxy
             .send(&request)
-            .expect(409, "outcome-unknown", "unknown");
+            .assert_problem(409, "outcome-unknown", "unknown");
         assert_eq!(upstream.executions("killed"), 1);
     }
 }

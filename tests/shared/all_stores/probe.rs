@@ -45,14 +45,14 @@ fn found_executed(backend: &Backend) {
     let request = Req::pay("k1");
     proxy
         .send(&request)
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     assert_eq!(
         probe_count(&upstream),
         0,
         "only retries should trigger a probe"
     );
     let first = proxy.send(&request);
-    first.expect(200, "", "replayed");
+    first.assert_replayed(200);
     assert!(first.is_replay());
     assert_eq!(first.text(), "{\"paid\": true}");
     assert_eq!(first.headers("link"), ["</a>", "</b>"]);
@@ -62,7 +62,7 @@ fn found_executed(backend: &Backend) {
     assert_eq!(first.headers("idempotency-status"), ["replayed"]);
     for _ in 0..2 {
         let retry = proxy.send(&request);
-        retry.expect(200, "", "replayed");
+        retry.assert_replayed(200);
         assert_eq!(
             (retry.body.clone(), retry.headers_except_date()),
             (first.body.clone(), first.headers_except_date())
@@ -85,14 +85,14 @@ fn found_not_executed(backend: &Backend) {
     let started = Instant::now();
     proxy
         .send(&request)
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     proxy
         .send(&unsettled)
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     // Before `settle` elapses, a 404 may only mean that the operation is still running.
     for _ in 0..2 {
         let response = proxy.send(&unsettled);
-        response.expect(409, "outcome-unknown", "unknown");
+        response.assert_problem(409, "outcome-unknown", "unknown");
         assert!(response.json()["since"].is_string());
     }
     assert_eq!(
@@ -102,16 +102,16 @@ fn found_not_executed(backend: &Backend) {
     );
     upstream.set_script(by_method(pay, not_found));
     let second = proxy.send_until_not(&request, "outcome-unknown");
-    second.expect(201, "", "executed");
+    second.assert_executed(201);
     assert!(
         started.elapsed() >= settle,
         "executed again after {:?}",
         started.elapsed()
     );
-    proxy.send(&request).expect(201, "", "replayed");
+    proxy.send(&request).assert_replayed(201);
     proxy
         .send(&unsettled)
-        .expect(409, "outcome-unknown", "unknown");
+        .assert_problem(409, "outcome-unknown", "unknown");
     assert_eq!(
         (upstream.executions("k1"), upstream.executions("k2")),
         (1, 0)
@@ -124,17 +124,14 @@ fn released_takeover(backend: &Backend) {
     let proxy = with_probe(backend.proxy(&upstream), "0s").start();
     proxy
         .send(&Req::pay("k1"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     upstream.set_script(Script::on_request(not_found));
-    proxy.send(&Req::pay("k1")).expect(404, "", "released");
+    proxy.send(&Req::pay("k1")).assert_released(404);
     upstream.set_script(by_method(pay, |exchange| {
         exchange.respond(200, &[], b"found")
     }));
     assert_eq!(
-        proxy
-            .send(&Req::pay("k1"))
-            .expect(200, "", "replayed")
-            .text(),
+        proxy.send(&Req::pay("k1")).assert_replayed(200).text(),
         "found"
     );
     assert_eq!(upstream.executions("k1"), 1);
@@ -150,7 +147,7 @@ fn inconclusive(backend: &Backend) {
     let request = Req::pay("k1");
     proxy
         .send(&request)
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     let failures: [fn(&mut Exchange); 6] = [
         |exchange| exchange.respond(500, &[], b"oops"),
         |exchange| exchange.respond(401, &[("WWW-Authenticate", "Bearer")], b""),
@@ -168,13 +165,13 @@ fn inconclusive(backend: &Backend) {
         upstream.set_script(by_method(lose_response, failure));
         proxy
             .send(&request)
-            .expect(409, "outcome-unknown", "unknown");
+            .assert_problem(409, "outcome-unknown", "unknown");
         assert!(probe_count(&upstream) > round, "each retry should probe");
     }
     upstream.stop();
     proxy
         .send(&request)
-        .expect(409, "outcome-unknown", "unknown");
+        .assert_problem(409, "outcome-unknown", "unknown");
     proxy.wait_until("every inconclusive probe is logged", || {
         proxy.log_count("probe was inconclusive") >= 7
     });
@@ -183,7 +180,7 @@ fn inconclusive(backend: &Backend) {
         exchange.respond(200, &[], b"found")
     }));
     let found = proxy.send(&request);
-    found.expect(200, "", "replayed");
+    found.assert_replayed(200);
     assert_eq!(found.text(), "found");
     assert_eq!(upstream.executions("k1"), 1);
 }
@@ -206,10 +203,10 @@ fn oversized_response(backend: &Backend) {
     for key in ["announced", "chunked"] {
         proxy
             .send(&Req::pay(key))
-            .expect(502, "outcome-unknown", "unknown");
+            .assert_problem(502, "outcome-unknown", "unknown");
         for _ in 0..2 {
             let rejected = proxy.send(&Req::pay(key));
-            rejected.expect(409, "response-not-stored", "executed");
+            rejected.assert_problem(409, "response-not-stored", "executed");
             assert!(
                 rejected.json()["original_status"].is_null(),
                 "a probe cannot recover the original status"
@@ -232,7 +229,7 @@ fn concurrent_retries(backend: &Backend) {
     let request = Req::pay("k1");
     proxy
         .send(&request)
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     let start_retries = |script: Script| {
         upstream.set_script(script);
         let address = proxy.address().clone();
@@ -266,7 +263,7 @@ fn concurrent_retries(backend: &Backend) {
     upstream.set_script(by_method(lose_response, not_found));
     proxy
         .send(&request)
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     let before = probe_count(&upstream);
     upstream.set_script(by_method(lose_response, |exchange| {
         exchange.respond(200, &[], b"found")
@@ -297,7 +294,7 @@ fn crash_during_probe(backend: &Backend) {
     let request = Req::pay("k1");
     proxy
         .send(&request)
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     let mut client = request.begin(proxy.address());
     latch.wait_for_waiters(1);
     proxy.kill_9();
@@ -305,7 +302,7 @@ fn crash_during_probe(backend: &Backend) {
     latch.open();
     proxy.restart();
     let found = proxy.send(&request);
-    found.expect(200, "", "replayed");
+    found.assert_replayed(200);
     assert_eq!(found.text(), "found");
     assert_eq!((probe_count(&upstream), upstream.executions("k1")), (2, 1));
 }
@@ -330,7 +327,7 @@ fn expired_claim(backend: &Backend) {
     latch.open();
     proxy.restart();
     let found = proxy.send_until_not(&request, "in-progress");
-    found.expect(200, "", "replayed");
+    found.assert_replayed(200);
     assert_eq!(
         (found.text().as_str(), upstream.executions("k1")),
         ("found", 1)

@@ -104,9 +104,9 @@ fn purge_by_filter(backend: &Backend) {
     assert!(purge(&proxy, "--newer-than 1h --reason again").starts_with("purged 0 of 2"));
     proxy
         .send(&request("/other/502"))
-        .expect(409, "outcome-unknown", "unknown");
+        .assert_problem(409, "outcome-unknown", "unknown");
     latch.open();
-    running.response().expect(202, "", "executed");
+    running.response().assert_executed(202);
 }
 
 fn dry_run_listing(backend: &Backend) {
@@ -118,14 +118,14 @@ fn dry_run_listing(backend: &Backend) {
     for number in 0..140 {
         proxy
             .send(&Req::pay(&format!("order-{number}")))
-            .expect(201, "", "executed");
+            .assert_executed(201);
     }
     let output = purge(&proxy, "--newer-than 1h --dry-run");
     let rows = output
         .lines()
         .filter(|line| line.contains("  201  ") && line.contains("key=\"order-"));
     assert_eq!(rows.count(), 140, "{output}");
-    proxy.send(&Req::pay("order-0")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("order-0")).assert_replayed(201);
     assert_eq!(upstream.executions_total(), 140);
 }
 
@@ -134,7 +134,7 @@ fn dry_run_command(backend: &Backend) {
         exchange.respond(500, &[], b"before the commit");
     }));
     let proxy = backend.proxy(&upstream).start();
-    proxy.send(&Req::pay("lost")).expect(500, "", "executed");
+    proxy.send(&Req::pay("lost")).assert_executed(500);
 
     // This request arrives before the dry runs, but is completed after them.
     let latch = Latch::new();
@@ -167,8 +167,8 @@ fn dry_run_command(backend: &Backend) {
     });
 
     latch.open();
-    running.response().expect(500, "", "executed");
-    proxy.send(&Req::pay("later")).expect(500, "", "executed");
+    running.response().assert_executed(500);
+    proxy.send(&Req::pay("later")).assert_executed(500);
     for (command, count) in commands.iter().zip([0, 1, 0]) {
         // A purge keeps a record if a slow read leaves in doubt that it is old enough.
         let summary = format!("purged {count} of");
@@ -194,7 +194,7 @@ fn dry_run_command(backend: &Backend) {
 fn invalid_purge(backend: &Backend) {
     let upstream = Upstream::payments();
     let proxy = backend.proxy(&upstream).start();
-    proxy.send(&Req::pay("k")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k")).assert_executed(201);
     expect_failure(
         &keys(
             &proxy,
@@ -287,5 +287,5 @@ fn invalid_purge(backend: &Backend) {
             "{query} {body}"
         );
     }
-    proxy.send(&Req::pay("k")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("k")).assert_replayed(201);
 }

@@ -121,7 +121,7 @@ fn crash(backend: &Backend) {
     assert_eq!(
         proxy
             .send(&plain_order())
-            .expect(409, "outcome-unknown", "unknown")
+            .assert_problem(409, "outcome-unknown", "unknown")
             .json()["record_id"],
         id
     );
@@ -200,11 +200,11 @@ fn takeover(backend: &Backend) {
         .start();
     proxy
         .send(&order())
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     let first = expect_details(&proxy, "unknown");
     proxy
         .send(&plain_order())
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     let second = expect_details(&proxy, "unknown");
     assert_ne!(first["attempt"], second["attempt"]);
 
@@ -227,7 +227,7 @@ fn takeover(backend: &Backend) {
     );
 
     upstream.set_script(Script::pay());
-    proxy.send(&order()).expect(201, "", "executed");
+    proxy.send(&order()).assert_executed(201);
     expect_details(&proxy, "completed");
     assert_eq!(upstream.executions("k1"), 3);
 }
@@ -248,14 +248,14 @@ fn large(backend: &Backend) {
     .start();
     let body = json!({ "order_id": format!("x{}", "é".repeat(40_000)) }).to_string();
     let request = Req::pay("k1").body(body.clone());
-    proxy.send(&request).expect(201, "", "executed");
+    proxy.send(&request).assert_executed(201);
     assert_eq!(
-        proxy.send(&request).expect(201, "", "replayed").body,
+        proxy.send(&request).assert_replayed(201).body,
         incompressible_bytes(40_000, 1)
     );
     proxy
         .send(&Req::post("/other").key("k2").auth("a").body(body))
-        .expect(502, "", "unknown");
+        .assert_marked(502, "unknown");
     for state in ["completed", "unknown"] {
         let expected = json!({ "json:/order_id": format!("x{}…", "é".repeat(125)) });
         assert_eq!(

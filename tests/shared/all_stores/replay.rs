@@ -53,7 +53,7 @@ fn same_response(backend: &Backend) {
     let proxy = backend.proxy(&upstream).start();
     let mut client = proxy.connect();
     let first = client.expect_usable(&Req::pay("k1"));
-    first.expect(201, "", "executed");
+    first.assert_executed(201);
     assert!(
         !first.has_header("idempotent-replayed"),
         "the upstream's forged header must be removed"
@@ -65,7 +65,7 @@ fn same_response(backend: &Backend) {
 
     for _ in 0..3 {
         let replay = client.expect_usable(&Req::pay("k1"));
-        replay.expect(201, "", "replayed");
+        replay.assert_replayed(201);
         assert_eq!(replay.headers("idempotent-replayed"), ["true"]);
         assert_eq!(replay.headers("idempotency-status"), ["replayed"]);
         assert_eq!(upstream_headers(&replay), expected_headers(true));
@@ -94,9 +94,9 @@ fn bodyless(backend: &Backend) {
         let mut client = proxy.connect();
         client
             .expect_usable(&Req::pay(&key))
-            .expect(status, "", "executed");
+            .assert_executed(status);
         let replay = client.expect_usable(&Req::pay(&key));
-        replay.expect(status, "", "replayed");
+        replay.assert_replayed(status);
         assert_eq!(
             (replay.body.len(), replay.header("etag")),
             (0, Some("\"1\""))
@@ -104,7 +104,7 @@ fn bodyless(backend: &Backend) {
         // A stray body would corrupt the next response.
         client
             .expect_usable(&Req::pay(&key))
-            .expect(status, "", "replayed");
+            .assert_replayed(status);
         assert_eq!(upstream.executions(&key), 1);
     }
 }
@@ -123,7 +123,7 @@ fn trailers(backend: &Backend) {
         .header("Connection", "TE");
     for status in ["executed", "replayed", "replayed"] {
         let response = proxy.send(&request);
-        response.expect(200, "", status);
+        response.assert_marked(200, status);
         assert_eq!(response.text(), "hello world");
         assert_eq!(trailer(&response, "x-sum"), ["11"]);
     }
@@ -158,7 +158,7 @@ fn trailer_rules(backend: &Backend) {
         .header("Connection", "TE");
     for (status, request_ids) in [("executed", &["r-1"][..]), ("replayed", &[])] {
         let response = proxy.send(&request);
-        response.expect(200, "", status);
+        response.assert_marked(200, status);
         assert_eq!(trailer(&response, "x-sum"), ["5"]);
         assert_eq!(trailer(&response, "x-request-id"), request_ids);
         assert!(
@@ -176,7 +176,7 @@ fn over_h2(backend: &Backend) {
     let upstream = Upstream::start(many_headers());
     let proxy = backend.proxy(&upstream).start();
     let body = br#"{"amount":1}"#;
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     let mut h2 = H2Client::connect(proxy.address());
     let replay = h2.send(H2Client::pay("k1"), body);
     assert_eq!(replay.status, 201);
@@ -189,19 +189,19 @@ fn over_h2(backend: &Backend) {
     assert_eq!(replay.body, all_bytes());
     let first = h2.send(H2Client::pay("k2"), body);
     assert_eq!(first.header("idempotency-status"), Some("executed"));
-    proxy.send(&Req::pay("k2")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("k2")).assert_replayed(201);
     assert_eq!(upstream.executions_total(), 2);
 }
 
 fn after_restart(backend: &Backend) {
     let upstream = Upstream::start(many_headers());
     let mut proxy = backend.proxy(&upstream).start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     // A response is persisted before the client receives it, so it survives a crash.
     proxy.kill_9();
     proxy.restart();
     let replay = proxy.send(&Req::pay("k1"));
-    replay.expect(201, "", "replayed");
+    replay.assert_replayed(201);
     assert_eq!(upstream_headers(&replay), expected_headers(true));
     assert_eq!(replay.body, all_bytes());
     assert_eq!(upstream.executions("k1"), 1);

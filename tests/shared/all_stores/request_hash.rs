@@ -18,7 +18,7 @@ each_store! {
 /// Waits until a whole window has passed on the store's clock.
 fn wait_for_window(proxy: &Proxy) {
     let request = Req::post("/clock").auth("a");
-    proxy.send(&request).expect(201, "", "executed");
+    proxy.send(&request).assert_executed(201);
     proxy.wait_until("the request executes again", || {
         proxy.send(&request).idempotency_status() == "executed"
     });
@@ -34,10 +34,10 @@ fn identical_requests(backend: &Backend) {
         Req::post("/pay").auth("a").body(""),
         Req::pay("k1"),
     ] {
-        proxy.send(&request).expect(201, "", "executed");
+        proxy.send(&request).assert_executed(201);
         proxy
             .send(&request.header("X-Attempt", "2"))
-            .expect(201, "", "replayed");
+            .assert_replayed(201);
     }
     assert_eq!(upstream.executions_total(), 5);
 }
@@ -59,15 +59,21 @@ fn window(backend: &Backend) {
     let (slow, lost) = (Req::post("/slow").auth("a"), Req::post("/lost").auth("a"));
     let mut first = slow.begin(proxy.address());
     latch.wait_for_waiters(1);
-    proxy.send(&lost).expect(502, "outcome-unknown", "unknown");
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy
+        .send(&lost)
+        .assert_problem(502, "outcome-unknown", "unknown");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
 
     wait_for_window(&proxy);
-    proxy.send(&slow).expect(409, "in-progress", "in-progress");
-    proxy.send(&lost).expect(409, "outcome-unknown", "unknown");
-    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    proxy
+        .send(&slow)
+        .assert_problem(409, "in-progress", "in-progress");
+    proxy
+        .send(&lost)
+        .assert_problem(409, "outcome-unknown", "unknown");
+    proxy.send(&Req::pay("k1")).assert_replayed(201);
     latch.open();
-    first.response().expect(201, "", "executed");
+    first.response().assert_executed(201);
     assert_eq!(
         ["/slow", "/lost", "k1", "/clock"].map(|operation| upstream.executions(operation)),
         [1, 1, 1, 2]

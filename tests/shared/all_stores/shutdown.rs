@@ -35,7 +35,7 @@ fn drains(backend: &Backend) {
     idle.send(&Req::pay("k2").bytes());
     let rejected = idle.try_response_to("POST");
     let rejected = rejected.expect("a keep-alive connection should get a response");
-    rejected.expect(503, "draining", "not-executed");
+    rejected.assert_problem(503, "draining", "not-executed");
     assert!(rejected.has_header("retry-after"));
     assert_eq!(rejected.header("connection"), Some("close"));
     idle.expect_closed();
@@ -50,14 +50,14 @@ fn drains(backend: &Backend) {
     assert!(proxy.is_running());
     latch.open();
     let response = running.response();
-    response.expect(201, "", "executed");
+    response.assert_executed(201);
     assert_eq!(response.text(), "paid 1");
     assert_eq!(proxy.wait_exit(DEADLINE), 0);
     assert_eq!(upstream.executions_total(), 1);
     if !matches!(backend, Backend::Memory) {
         proxy.restart();
-        proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
-        proxy.send(&Req::pay("k2")).expect(201, "", "executed");
+        proxy.send(&Req::pay("k1")).assert_replayed(201);
+        proxy.send(&Req::pay("k2")).assert_executed(201);
     }
 }
 
@@ -72,7 +72,7 @@ fn grace_ends(backend: &Backend) {
     let started = Instant::now();
     proxy.sigterm();
     let response = running.response();
-    response.expect(504, "outcome-unknown", "unknown");
+    response.assert_problem(504, "outcome-unknown", "unknown");
     assert!(!response.has_header("retry-after"));
     assert_eq!(proxy.wait_exit(DEADLINE), 0);
     let elapsed = started.elapsed();
@@ -81,7 +81,7 @@ fn grace_ends(backend: &Backend) {
     // The unknown outcome was stored at shutdown, so there is no wait for the lease to expire.
     proxy
         .send(&Req::pay("k1"))
-        .expect(409, "outcome-unknown", "unknown");
+        .assert_problem(409, "outcome-unknown", "unknown");
     latch.open();
     assert_eq!(upstream.executions("k1"), 1);
 }

@@ -79,7 +79,7 @@ fn list_filters(backend: &Backend) {
     proxy.wait_until("the clock advances", || {
         get(&proxy, "/overview").json()["now"] != between
     });
-    proxy.send(&payment("500-b")).expect(500, "", "executed");
+    proxy.send(&payment("500-b")).assert_executed(500);
     let newer = format!("--newer-than {}", between.as_str().unwrap());
     assert_eq!(listed(&newer), "500-b");
 
@@ -117,7 +117,7 @@ fn file_applied_twice(backend: &Backend) {
         0,
         "3 to resolve",
     );
-    proxy.send(&payment("500-lost")).expect(500, "", "replayed");
+    proxy.send(&payment("500-lost")).assert_replayed(500);
     expect_summary(&apply_verdicts(&proxy, &rows, &[]), 0, "3 resolved");
 
     // The file is applied again before and after the retry that executes.
@@ -126,10 +126,10 @@ fn file_applied_twice(backend: &Backend) {
         expect_summary(&apply_verdicts(&proxy, &rows, &[]), 0, summary);
 
         let [lost, bare, replaced, unchecked] = keys.map(|key| proxy.send(&payment(key)));
-        lost.expect(201, "", retry);
-        bare.expect(409, "response-not-stored", "executed");
-        assert_eq!(replaced.expect(201, "", "replayed").text(), "paid");
-        unchecked.expect(500, "", "replayed");
+        lost.assert_marked(201, retry);
+        bare.assert_problem(409, "response-not-stored", "executed");
+        assert_eq!(replaced.assert_replayed(201).text(), "paid");
+        unchecked.assert_replayed(500);
     }
     assert_eq!(keys.map(|key| upstream.executions(key)), [1, 1, 1, 0]);
 }
@@ -143,7 +143,7 @@ fn error_of_a_retry(backend: &Backend) {
         exchange.execute();
         exchange.respond(500, &[], b"original");
     }));
-    proxy.send(&payment("500-a")).expect(500, "", "executed");
+    proxy.send(&payment("500-a")).assert_executed(500);
 
     for verdict in ["not-executed", "executed"] {
         rows[0]["verdict"] = json!(verdict);
@@ -168,7 +168,7 @@ fn error_of_a_retry(backend: &Backend) {
         "attempted again",
     );
 
-    proxy.send(&payment("500-a")).expect(500, "", "replayed");
+    proxy.send(&payment("500-a")).assert_replayed(500);
     assert_eq!(upstream.executions_total(), 1);
 }
 
@@ -191,9 +191,9 @@ fn attempt_and_state(backend: &Backend) {
     expect_summary(&apply_verdicts(&proxy, &rows, &[]), 1, summary);
 
     upstream.set_script(Script::pay());
-    proxy.send(&payment("500-a")).expect(500, "", "replayed");
+    proxy.send(&payment("500-a")).assert_replayed(500);
     assert!(expect_success(free(&rows[0], both)).ends_with("completed -> free\n"));
-    proxy.send(&payment("500-a")).expect(201, "", "executed");
+    proxy.send(&payment("500-a")).assert_executed(201);
     assert_eq!(proxy.send(&payment("502-a")).status, 409);
     assert_eq!(upstream.executions_total(), 1);
 }
@@ -208,11 +208,11 @@ fn declined_payment(backend: &Backend) {
     let summary = "0 resolved, 0 already applied, 0 skipped, 1 failed";
     expect_summary(&apply_verdicts(&proxy, &rows, &[]), 1, summary);
     expect_problem(resolve(&proxy, &id, verdict.clone()), 409, "`status`");
-    proxy.send(&payment("402-paid")).expect(402, "", "replayed");
+    proxy.send(&payment("402-paid")).assert_replayed(402);
 
     verdict["status"] = json!(201);
     expect_transition(resolve(&proxy, &id, verdict), "completed", "completed");
-    proxy.send(&payment("402-paid")).expect(201, "", "replayed");
+    proxy.send(&payment("402-paid")).assert_replayed(201);
     assert_eq!(upstream.executions_total(), 1);
 }
 

@@ -50,11 +50,11 @@ fn rejected_by_upstream(backend: &Backend) {
     let request = Req::pay("k1");
     proxy
         .send(&request)
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     let since = unknown_record(&proxy)["since"].clone();
     for _ in 0..2 {
         upstream.set_script(respond_with(429, "not now"));
-        proxy.send(&request).expect(429, "", "released");
+        proxy.send(&request).assert_released(429);
         let record = unknown_record(&proxy);
         assert_eq!(
             (&record["unknown_reason"], &record["since"]),
@@ -64,11 +64,11 @@ fn rejected_by_upstream(backend: &Backend) {
         upstream.set_script(Script::pay());
         proxy
             .send(&request.clone().body("another"))
-            .expect(422, "key-reused", "mismatch");
+            .assert_problem(422, "key-reused", "mismatch");
         assert_eq!(upstream.executions("k1"), 1);
     }
-    proxy.send(&request).expect(201, "", "executed");
-    proxy.send(&request).expect(201, "", "replayed");
+    proxy.send(&request).assert_executed(201);
+    proxy.send(&request).assert_replayed(201);
     assert_eq!(upstream.executions("k1"), 2);
 }
 
@@ -79,11 +79,11 @@ fn never_sent(backend: &Backend) {
         .defaults("unknown = \"retry\"")
         .start();
     let request = Req::pay("k1");
-    proxy.send(&request).expect(502, "", "unknown");
+    proxy.send(&request).assert_marked(502, "unknown");
     upstream.stop();
     proxy
         .send(&request)
-        .expect(502, "upstream-unreachable", "not-executed");
+        .assert_problem(502, "upstream-unreachable", "not-executed");
     let record = unknown_record(&proxy);
     assert_eq!(
         record["response"],
@@ -92,7 +92,7 @@ fn never_sent(backend: &Backend) {
     );
     proxy
         .send(&request.body("another"))
-        .expect(422, "key-reused", "mismatch");
+        .assert_problem(422, "key-reused", "mismatch");
 }
 
 fn reload_to_hold(backend: &Backend) {
@@ -104,9 +104,9 @@ fn reload_to_hold(backend: &Backend) {
     let request = Req::pay("k1");
     proxy
         .send(&request)
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     upstream.set_script(respond_with(409, "busy"));
-    proxy.send(&request).expect(409, "", "released");
+    proxy.send(&request).assert_released(409);
     let config = proxy
         .config
         .toml()
@@ -117,6 +117,6 @@ fn reload_to_hold(backend: &Backend) {
     upstream.set_script(Script::pay());
     proxy
         .send(&request)
-        .expect(409, "outcome-unknown", "unknown");
+        .assert_problem(409, "outcome-unknown", "unknown");
     assert_eq!(upstream.executions("k1"), 1);
 }

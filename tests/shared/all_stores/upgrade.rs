@@ -71,7 +71,7 @@ fn replay(backend: &Backend) {
 
     let proxy = config.start();
     let retry = proxy.send(&Req::pay("k1"));
-    assert_eq!(retry.expect(201, "", "replayed").text(), first.text());
+    assert_eq!(retry.assert_replayed(201).text(), first.text());
     assert!(!retry.has_header("oncegate.new"), "{retry:?}");
     single_record(&proxy, "state=completed");
     assert_eq!(upstream.executions("k1"), 1);
@@ -125,15 +125,12 @@ fn verdict(backend: &Backend) {
     let proxy = config.start();
     proxy
         .send_until_not(&Req::pay("k1"), "in-progress")
-        .expect(409, "outcome-unknown", "unknown");
+        .assert_problem(409, "outcome-unknown", "unknown");
     let id = id_of(&single_record(&proxy, "state=unknown"));
     let executed = json!({ "executed": true, "reason": "r", "status": 201, "body": "paid" });
     expect_transition(resolve(&proxy, &id, executed), "unknown", "completed");
     assert_eq!(
-        proxy
-            .send(&Req::pay("k1"))
-            .expect(201, "", "replayed")
-            .text(),
+        proxy.send(&Req::pay("k1")).assert_replayed(201).text(),
         "paid"
     );
     stop(proxy);
@@ -145,13 +142,11 @@ fn newer_record(backend: &Backend) {
     let upstream = Upstream::payments();
     let config = backend.proxy(&upstream).defaults("unknown = 'retry'");
     let proxy = config.start();
-    proxy
-        .send(&Req::pay("completed"))
-        .expect(201, "", "executed");
+    proxy.send(&Req::pay("completed")).assert_executed(201);
     upstream.set_script(execute_and_disconnect());
     proxy
         .send(&Req::pay("unknown"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     stop(proxy);
     let mut store = RawStore::new(backend, &config);
     store.edit_records(|record| record[0] = 2);
@@ -162,7 +157,7 @@ fn newer_record(backend: &Backend) {
     for key in ["completed", "unknown"] {
         proxy
             .send(&Req::pay(key))
-            .expect(409, "outcome-unknown", "unknown");
+            .assert_problem(409, "outcome-unknown", "unknown");
         assert_eq!(upstream.executions(key), 1);
     }
     for (id, _) in &before {
@@ -174,7 +169,7 @@ fn newer_record(backend: &Backend) {
             "newer release",
         );
     }
-    proxy.send(&Req::pay("other")).expect(201, "", "executed");
+    proxy.send(&Req::pay("other")).assert_executed(201);
     stop(proxy);
     let after = store.records();
     assert!(before.iter().all(|record| after.contains(record)));
@@ -184,7 +179,7 @@ fn newer_schema(backend: &Backend) {
     let upstream = Upstream::payments();
     let config = backend.proxy(&upstream);
     let proxy = config.start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     stop(proxy);
     let mut store = RawStore::new(backend, &config);
     let mut settings = store.settings();
@@ -206,8 +201,8 @@ fn newer_schema(backend: &Backend) {
 
     // A new route makes the instance rewrite the settings.
     let proxy = config.clone().route("name = 'new'\npath = '/new'").start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
-    proxy.send(&Req::pay("k2")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_replayed(201);
+    proxy.send(&Req::pay("k2")).assert_executed(201);
     assert_eq!(list_all(&proxy, "state=completed").len(), 2);
     stop(proxy);
     let rewritten = store.settings();

@@ -31,10 +31,10 @@ fn woken(backend: &Backend) {
         );
     }
     latch.open();
-    first.response().expect(201, "", "executed");
+    first.response().assert_executed(201);
     for waiter in &mut waiters {
         let response = waiter.response();
-        response.expect(201, "", "replayed");
+        response.assert_replayed(201);
         assert_eq!(response.text(), "{\"paid\":1}");
     }
     assert_eq!(upstream.executions("k1"), 1);
@@ -54,8 +54,12 @@ fn woken_by_failure(backend: &Backend) {
     let mut waiter = Req::pay("k1").begin(proxy.address());
     proxy.wait_for_waiters(1);
     latch.open();
-    first.response().expect(502, "outcome-unknown", "unknown");
-    waiter.response().expect(409, "outcome-unknown", "unknown");
+    first
+        .response()
+        .assert_problem(502, "outcome-unknown", "unknown");
+    waiter
+        .response()
+        .assert_problem(409, "outcome-unknown", "unknown");
     assert_eq!(upstream.executions("k1"), 1);
 
     // A release lets exactly one of the waiters execute.
@@ -76,7 +80,7 @@ fn woken_by_failure(backend: &Backend) {
         .collect();
     proxy.wait_for_waiters(5);
     latch.open();
-    first.response().expect(429, "", "released");
+    first.response().assert_released(429);
     let mut summaries: Vec<_> = waiters
         .iter_mut()
         .map(|waiter| waiter.response().summary().2)

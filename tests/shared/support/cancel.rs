@@ -23,6 +23,6 @@ pub fn cancel(request: Req) -> Req {
 
 #[track_caller]
 pub fn expect_cancelled(response: &Response) {
-    response.expect(410, "cancelled", "cancelled");
+    response.assert_problem(410, "cancelled", "cancelled");
     assert!(!response.is_replay());
 }

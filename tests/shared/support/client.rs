@@ -217,10 +217,62 @@ impl Response {
         )
     }
 
-    /// Asserts the status code, problem type (empty for an upstream response) and
-    /// `Idempotency-Status`.
+    /// Asserts that this is the API's response to a first execution.
     #[track_caller]
-    pub fn expect(&self, status: u16, problem_type: &str, idempotency_status: &str) -> &Self {
+    pub fn assert_executed(&self, status: u16) -> &Self {
+        self.assert_marked(status, "executed")
+    }
+
+    /// Asserts that this is the API's stored response.
+    #[track_caller]
+    pub fn assert_replayed(&self, status: u16) -> &Self {
+        self.assert_marked(status, "replayed")
+    }
+
+    /// Asserts that this is a response of the API that has released the key.
+    #[track_caller]
+    pub fn assert_released(&self, status: u16) -> &Self {
+        self.assert_marked(status, "released")
+    }
+
+    /// Asserts that this is no problem document, and has this `Idempotency-Status`.
+    #[track_caller]
+    pub fn assert_marked(&self, status: u16, idempotency_status: &str) -> &Self {
+        self.assert_summary(status, "", idempotency_status)
+    }
+
+    /// Asserts that this is no problem document, and has no `Idempotency-Status`.
+    #[track_caller]
+    pub fn assert_unmarked(&self, status: u16) -> &Self {
+        self.assert_summary(status, "", "")
+    }
+
+    /// Asserts that this is a problem document of this type, with this `Idempotency-Status`.
+    #[track_caller]
+    pub fn assert_problem(
+        &self,
+        status: u16,
+        problem_type: &str,
+        idempotency_status: &str,
+    ) -> &Self {
+        assert!(!problem_type.is_empty(), "a problem has a type");
+        self.assert_summary(status, problem_type, idempotency_status)
+    }
+
+    /// Asserts that this is a problem document of this type, without `Idempotency-Status`.
+    #[track_caller]
+    pub fn assert_unmarked_problem(&self, status: u16, problem_type: &str) -> &Self {
+        self.assert_problem(status, problem_type, "")
+    }
+
+    /// Asserts the three values of [`Self::summary`], for a test that takes them from a table.
+    #[track_caller]
+    pub fn assert_summary(
+        &self,
+        status: u16,
+        problem_type: &str,
+        idempotency_status: &str,
+    ) -> &Self {
         let expected = (
             status,
             problem_type.to_owned(),

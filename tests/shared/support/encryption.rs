@@ -73,7 +73,7 @@ pub fn proxy_with_replaced_keys(backend: &Backend, upstream: &Upstream) -> Proxy
 #[track_caller]
 pub fn assert_unreadable(proxy: &Proxy, request: &Req) {
     let response = proxy.send(request);
-    response.expect(409, "outcome-unknown", "unknown");
+    response.assert_problem(409, "outcome-unknown", "unknown");
     assert!(
         !response.text().contains("secret of") && !response.has_header("x-filler"),
         "{response:?}"

@@ -13,8 +13,12 @@ pub fn assert_attempt_and_retry(
     executions: usize,
 ) {
     let request = Req::pay(key);
-    proxy.send(&request).expect(first.0, first.1, first.2);
-    proxy.send(&request).expect(retry.0, retry.1, retry.2);
+    proxy
+        .send(&request)
+        .assert_summary(first.0, first.1, first.2);
+    proxy
+        .send(&request)
+        .assert_summary(retry.0, retry.1, retry.2);
     assert_eq!(
         upstream.executions(key),
         executions,

@@ -334,7 +334,7 @@ fn search_that_lags_and_loses_writes_is_reported_and_causes_no_duplicate() {
         new_transfer("bob")
             .key("first")
             .send(&deployment.address)
-            .expect(201, "", "executed");
+            .assert_executed(201);
         deployment
             .faults
             .proxy

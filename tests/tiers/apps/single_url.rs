@@ -317,8 +317,6 @@ fn every_identical_graphql_mutation_is_made_exactly_once() {
 
     // oncegate may have been killed after the last call without a stamp had succeeded.
     let last_voucher = call("bob", "SendVoucher", "dave").key("last");
-    last_voucher
-        .send(&deployment.address)
-        .expect(200, "", "executed");
+    last_voucher.send(&deployment.address).assert_executed(200);
     deployment.expect_no_problem();
 }

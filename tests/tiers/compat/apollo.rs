@@ -223,7 +223,7 @@ fn changed_retry_of_a_persisted_query_never_executes() {
         ("refund", &refund, &transfer),
     ] {
         let first = proxy.send(&post(key, call));
-        first.expect(200, "", "executed");
+        first.assert_executed(200);
 
         // The hash names the operation, so any text beside it gets that operation's result.
         for retry in [
@@ -231,7 +231,7 @@ fn changed_retry_of_a_persisted_query_never_executes() {
             with(call, "query", other["query"].clone()),
         ] {
             let replay = proxy.send(&post(key, &retry));
-            assert_eq!(replay.expect(200, "", "replayed").text(), first.text());
+            assert_eq!(replay.assert_replayed(200).text(), first.text());
         }
 
         // Most of these take another route, which must find the same record.
@@ -243,7 +243,7 @@ fn changed_retry_of_a_persisted_query_never_executes() {
             with(call, "variables", json!({ "input": { "amount": 6 } })),
         ] {
             let refusal = proxy.send(&post(key, &retry));
-            refusal.expect(422, "key-reused", "mismatch");
+            refusal.assert_problem(422, "key-reused", "mismatch");
         }
 
         assert_eq!(deployment.rows(key).len(), 1, "{key}");
@@ -269,13 +269,11 @@ fn query_is_compared_unless_the_server_has_verified_its_hash() {
         assert!(deployment.rows(&format!("wrong-{operation}")).is_empty());
 
         let no_hash = without(&call, "extensions");
-        proxy
-            .send(&post(operation, &no_hash))
-            .expect(200, "", "executed");
+        proxy.send(&post(operation, &no_hash)).assert_executed(200);
         let retry = with(&no_hash, "query", other_query);
         proxy
             .send(&post(operation, &retry))
-            .expect(422, "key-reused", "mismatch");
+            .assert_problem(422, "key-reused", "mismatch");
         assert_eq!(deployment.rows(operation).len(), 1);
     }
 }
@@ -289,17 +287,15 @@ fn failures_are_not_taken_for_transfers() {
     let stranger = post("stranger", &transfer)
         .without("Authorization")
         .auth("mallory");
-    proxy.send(&stranger).expect(401, "", "released");
+    proxy.send(&stranger).assert_released(401);
 
     let refused = with(&transfer, "variables", json!({ "input": { "amount": 0 } }));
     proxy
         .send(&post("refused", &refused))
-        .expect(200, "", "unknown");
+        .assert_marked(200, "unknown");
 
     // Only one request in ten seconds is checked, so a check of either failure would displace this.
-    proxy
-        .send(&post("made", &transfer))
-        .expect(200, "", "executed");
+    proxy.send(&post("made", &transfer)).assert_executed(200);
     let passed_checks =
         r#"oncegate_probe_checks_total{route="create-transfer-persisted",verdict="executed"}"#;
     proxy.wait_until("the check has passed", || {
@@ -320,7 +316,7 @@ fn query_with_a_field_error_is_not_an_unknown_outcome() {
         ("hashed", hashed),
     ] {
         let response = deployment.proxy.send(&post(key, &call));
-        let body = response.expect(200, "", "executed").json();
+        let body = response.assert_executed(200).json();
         assert_eq!(body["errors"][0]["path"], json!(["balance"]));
     }
 }

@@ -120,7 +120,7 @@ fn assert_nothing_is_lost(
     // The first request may compile the application.
     request("first")
         .send(&Address::Tcp(port.address))
-        .expect(201, "", "");
+        .assert_unmarked(201);
 
     let (relay, accepted) = start_relay(port.address);
     let proxy = ProxyBuilder::new(&format!("http://{relay}")).start();
@@ -137,14 +137,10 @@ fn assert_nothing_is_lost(
             [0, 1, 2, 3, 4, 5].map(|number| {
                 let name = format!("{burst}-{client}-{number}");
                 if (client + number) % 2 == 0 {
-                    proxy
-                        .send(&request(&name).key(&name))
-                        .expect(201, "", "executed");
-                    proxy
-                        .send(&request(&name).key(&name))
-                        .expect(201, "", "replayed");
+                    proxy.send(&request(&name).key(&name)).assert_executed(201);
+                    proxy.send(&request(&name).key(&name)).assert_replayed(201);
                 } else {
-                    proxy.send(&request(&name)).expect(201, "", "");
+                    proxy.send(&request(&name)).assert_unmarked(201);
                 }
                 name
             })

@@ -105,7 +105,9 @@ fn fifty_payments_interrupted_by_kill_9_are_resolved_in_two_actions() {
         } else {
             "executed"
         };
-        proxy.send(&payment(order, order)).expect(201, "", expected);
+        proxy
+            .send(&payment(order, order))
+            .assert_marked(201, expected);
         assert_eq!(upstream.executions(order), 1, "{order}");
     }
     assert_eq!(upstream.executions_total(), 50);
@@ -140,10 +142,10 @@ fn verdict_reaches_only_the_pasted_references_in_every_view() {
         browse("pastedList", &proxy, view);
 
         for order in booked {
-            pay(order).expect(409, "response-not-stored", "executed");
+            pay(order).assert_problem(409, "response-not-stored", "executed");
         }
         for order in lost {
-            pay(order).expect(201, "", "executed");
+            pay(order).assert_executed(201);
         }
         for order in &orders {
             assert_eq!(upstream.executions(order), 1, "{view}: {order}");
@@ -159,7 +161,7 @@ fn one_pasted_or_dropped_reference_selects_only_its_own_record() {
     upstream.set_script(Script::on_request(|exchange| {
         exchange.respond(502, &[], b"")
     }));
-    proxy.send(&lost).expect(502, "", "unknown");
+    proxy.send(&lost).assert_marked(502, "unknown");
     let booked: Vec<_> = (2..=12).map(|number| format!("order-{number}")).collect();
     for order in &booked {
         let mut request = payment(order, order);
@@ -171,11 +173,11 @@ fn one_pasted_or_dropped_reference_selects_only_its_own_record() {
 
     browse("singleReference", &proxy, "");
 
-    proxy.send(&lost).expect(201, "", "executed");
+    proxy.send(&lost).assert_executed(201);
     for order in &booked {
         proxy
             .send(&payment(order, order))
-            .expect(409, "outcome-unknown", "unknown");
+            .assert_problem(409, "outcome-unknown", "unknown");
     }
     assert_eq!(upstream.executions_total(), 12);
 }
@@ -259,7 +261,7 @@ fn markup_in_a_reference_is_text_and_the_keyboard_resolves_it() {
     browse("markup", &proxy, markup);
 
     assert_eq!(
-        proxy.send(&request).expect(201, "", "replayed").json(),
+        proxy.send(&request).assert_replayed(201).json(),
         json!({ "id": 7 })
     );
     assert_eq!(upstream.executions("k"), 1);
@@ -300,20 +302,20 @@ fn find_orders_and_clear_errors(backend: &Backend) {
     let rolled_back = payment("rolled-back", "order-2");
     let committed = payment("committed", "order-3");
     let declined = payment("declined", "order-4");
-    proxy.send(&paid).expect(201, "", "executed");
-    proxy.send(&rolled_back).expect(500, "", "executed");
-    proxy.send(&committed).expect(500, "", "executed");
-    proxy.send(&declined).expect(402, "", "executed");
+    proxy.send(&paid).assert_executed(201);
+    proxy.send(&rolled_back).assert_executed(500);
+    proxy.send(&committed).assert_executed(500);
+    proxy.send(&declined).assert_executed(402);
     upstream.set_script(Script::pay());
 
     browse("support", &proxy, "");
 
-    proxy.send(&paid).expect(201, "", "replayed");
-    proxy.send(&rolled_back).expect(201, "", "executed");
+    proxy.send(&paid).assert_replayed(201);
+    proxy.send(&rolled_back).assert_executed(201);
     proxy
         .send(&committed)
-        .expect(409, "response-not-stored", "executed");
-    proxy.send(&declined).expect(402, "", "replayed");
+        .assert_problem(409, "response-not-stored", "executed");
+    proxy.send(&declined).assert_replayed(402);
     let executions = ["paid", "rolled-back", "committed", "declined"];
     assert_eq!(executions.map(|key| upstream.executions(key)), [1, 1, 1, 0]);
 }
@@ -323,7 +325,7 @@ fn scan_shows_its_first_matches_and_can_be_stopped() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
     for key in ["k1", "k2", "k3"] {
-        proxy.send(&Req::pay(key)).expect(201, "", "executed");
+        proxy.send(&Req::pay(key)).assert_executed(201);
     }
 
     browse("stoppedScan", &proxy, "");
@@ -340,7 +342,7 @@ fn second_operator_cannot_overwrite_a_verdict() {
 
     proxy
         .send(&request)
-        .expect(409, "response-not-stored", "executed");
+        .assert_problem(409, "response-not-stored", "executed");
     assert_eq!(upstream.executions("k"), 1);
 }
 
@@ -350,13 +352,13 @@ fn response_for_a_shared_reference_must_be_forced() {
     let proxy = builder(&upstream, &redis).start();
     proxy
         .send(&payment("k", "order-1").auth("other"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     let request = payment("k", "order-1");
     make_unknown(&proxy, &upstream, &request);
 
     browse("sharedReference", &proxy, "");
 
-    proxy.send(&request).expect(202, "", "replayed");
+    proxy.send(&request).assert_replayed(202);
 }
 
 #[test]
@@ -370,17 +372,19 @@ fn overview_shows_traffic_and_shadow_findings() {
     }));
     proxy
         .send(&payment("failed", "order-2"))
-        .expect(500, "", "executed");
+        .assert_executed(500);
     let lost = payment("lost", "order-1");
     make_unknown(&proxy, &upstream, &lost);
-    proxy.send(&lost).expect(409, "outcome-unknown", "unknown");
+    proxy
+        .send(&lost)
+        .assert_problem(409, "outcome-unknown", "unknown");
     proxy
         .send(
             &Req::post("/refund")
                 .auth("a")
                 .header("X-Idempotency-Key", "k"),
         )
-        .expect(201, "", "");
+        .assert_unmarked(201);
 
     browse("overview", &proxy, &proxy.port().to_string());
 
@@ -396,7 +400,7 @@ fn overview_shows_a_duplicate_and_an_unreachable_api_and_instance() {
     for token in ["old", "new"] {
         proxy
             .send(&Req::pay("twice").auth(token))
-            .expect(201, "", "executed");
+            .assert_executed(201);
     }
     upstream.stop();
     for _ in 0..5 {

@@ -54,7 +54,7 @@ fn scripts_on_listed_origins_read_errors_and_replays() {
         );
         original
     });
-    original.response().expect(201, "", "executed");
+    original.response().assert_executed(201);
     assert_eq!(fetch(&proxy, "slow", 1, "omit"), "201 pay_2 replayed");
 
     assert_eq!(fetch(&proxy, "first", 2, "include"), "TypeError");

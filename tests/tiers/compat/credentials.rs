@@ -26,14 +26,14 @@ fn a_refreshed_simplejwt_token_does_not_execute_again() {
     let refreshed = shop.send(post("/token/refresh", &tokens));
     proxy
         .send(&payment("Bearer", &tokens["access"]))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     proxy
         .send(&payment("Bearer", &refreshed["access"]))
-        .expect(409, "caller-changed", "mismatch");
+        .assert_problem(409, "caller-changed", "mismatch");
     assert_eq!(shop.executions(), 1);
     proxy
         .send(&payment("Bearer", &shop.log_in("bob")["access"]))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     assert_eq!(shop.executions(), 2);
 }
 
@@ -51,20 +51,18 @@ fn forward_auth_replays_to_any_valid_credential_of_the_user() {
     let revoked = rotate();
     proxy
         .send(&payment("Token", &rotate()))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     proxy
         .send(&payment("Token", &rotate()))
-        .expect(201, "", "replayed");
-    proxy
-        .send(&payment("Bearer", &jwt))
-        .expect(201, "", "replayed");
+        .assert_replayed(201);
+    proxy.send(&payment("Bearer", &jwt)).assert_replayed(201);
     proxy
         .send(&payment("Token", &revoked))
-        .expect(401, "", "not-executed");
+        .assert_marked(401, "not-executed");
     assert_eq!(shop.executions(), 1);
     proxy
         .send(&payment("Bearer", &shop.log_in("bob")["access"]))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     assert_eq!(shop.executions(), 2);
 }
 

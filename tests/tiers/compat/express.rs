@@ -85,8 +85,10 @@ fn webhook_is_held_if_its_handler_books_and_drops_the_connection_to_nginx() {
     let proxy = stripe_recipe(nginx.oncegate()).start();
 
     let event = Req::post("/webhooks/stripe").body(r#"{"id": "evt_drop"}"#);
-    proxy.send(&event).expect(502, "", "unknown");
-    proxy.send(&event).expect(409, "outcome-unknown", "unknown");
+    proxy.send(&event).assert_marked(502, "unknown");
+    proxy
+        .send(&event)
+        .assert_problem(409, "outcome-unknown", "unknown");
 
     assert_eq!(proxy.send(&Req::get("/bookings")).text(), "1");
 }
@@ -106,6 +108,6 @@ fn webhook_is_not_held_while_its_handler_restarts_behind_a_stock_nginx() {
     proxy.wait_for_waiters(1);
     let _express = start_express(&port);
 
-    delivery.response().expect(200, "", "executed");
+    delivery.response().assert_executed(200);
     assert_eq!(proxy.send(&Req::get("/bookings")).text(), "1");
 }

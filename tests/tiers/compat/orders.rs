@@ -187,7 +187,7 @@ fn key_is_kept_after_key_reused() {
         .auth("alice")
         .key(FIRST_KEY)
         .body(r#"{"card": "valid"}"#);
-    proxy.send(&from_another_tab).expect(201, "", "executed");
+    proxy.send(&from_another_tab).assert_executed(201);
 
     let result = Customer::of(&proxy).pay("another");
 

@@ -179,12 +179,12 @@ fn caddy_resends_a_request_unless_the_key_is_withheld_or_keepalive_is_off() {
             .oncegate()
             .defaults(&format!("key.forward = {forward}"))
             .start();
-        proxy.send(&Req::get("/connect")).expect(204, "", "");
+        proxy.send(&Req::get("/connect")).assert_unmarked(204);
         let request = Req::new("POST", "/drop")
             .auth("a")
             .key("k")
             .header("X-Idempotency-Key", "k");
-        proxy.send(&request).expect(502, "", "unknown");
+        proxy.send(&request).assert_marked(502, "unknown");
         assert_eq!(
             application.requests()[1].connection == 0,
             keepalive != "off",
@@ -215,14 +215,14 @@ fn nginx_recipe_releases_the_key_while_the_application_is_stopped() {
             assert_eq!(
                 proxy
                     .send(&Req::pay("k"))
-                    .expect(503, "", "released")
+                    .assert_released(503)
                     .header("retry-after"),
                 Some("1")
             );
         }
         if urls.len() == 1 {
             first.restart();
-            proxy.send(&Req::pay("k")).expect(201, "", "executed");
+            proxy.send(&Req::pay("k")).assert_executed(201);
         }
     }
     assert_eq!(first.executions_total(), 1);
@@ -236,7 +236,7 @@ fn nginx_recipe_releases_the_key_after_a_connect_timeout() {
         .oncegate()
         .start()
         .send(&Req::pay("k"))
-        .expect(503, "", "released");
+        .assert_released(503);
 }
 
 #[test]
@@ -256,7 +256,7 @@ fn nginx_recipe_holds_the_key_once_the_application_was_reached() {
         assert!(
             !proxy
                 .send(&request)
-                .expect(502, "", "unknown")
+                .assert_marked(502, "unknown")
                 .has_header("retry-after")
         );
         assert_eq!(proxy.send(&request).idempotency_status(), "unknown");
@@ -273,12 +273,12 @@ fn haproxy_recipe_releases_the_key_if_it_cannot_connect() {
     assert_eq!(
         proxy
             .send(&Req::pay("k"))
-            .expect(503, "", "released")
+            .assert_released(503)
             .header("retry-after"),
         Some("1")
     );
     application.restart();
-    proxy.send(&Req::pay("k")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k")).assert_executed(201);
     assert_eq!(application.executions_total(), 1);
 }
 
@@ -306,7 +306,7 @@ fn haproxy_recipe_holds_the_key_once_the_application_was_reached() {
         );
         proxy
             .send(&request)
-            .expect(409, "outcome-unknown", "unknown");
+            .assert_problem(409, "outcome-unknown", "unknown");
         assert_eq!(application.requests().len(), number + 1, "{method} {path}");
     }
 }
@@ -325,9 +325,9 @@ fn nginx_recipe_releases_the_key_at_its_own_limit() {
 
     // nginx redirects this request internally after it was sent, which must not meet the limit.
     let dropped = Req::post("/drop").auth("a").key("dropped");
-    proxy.send(&dropped).expect(502, "", "unknown");
+    proxy.send(&dropped).assert_marked(502, "unknown");
 
-    proxy.send(&Req::pay("k")).expect(429, "", "released");
+    proxy.send(&Req::pay("k")).assert_released(429);
     assert_eq!(application.requests().len(), 1);
 }
 
@@ -338,16 +338,16 @@ fn envoy_recipe_releases_the_key_only_if_it_cannot_connect() {
     let envoy = ReverseProxy::envoy(&application);
     let proxy = envoy.oncegate().start();
 
-    proxy.send(&Req::pay("k")).expect(503, "", "released");
+    proxy.send(&Req::pay("k")).assert_released(503);
     application.restart();
-    proxy.send(&Req::pay("k")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k")).assert_executed(201);
 
     for path in ["/drop", "/reset", "/unavailable"] {
         let request = Req::new("POST", path).auth("a").key(path);
-        proxy.send(&request).expect(503, "", "unknown");
+        proxy.send(&request).assert_marked(503, "unknown");
         proxy
             .send(&request)
-            .expect(409, "outcome-unknown", "unknown");
+            .assert_problem(409, "outcome-unknown", "unknown");
     }
     assert_eq!(application.requests().len(), 4);
 }
@@ -360,16 +360,16 @@ fn stock_varnish_sends_retry_after_when_it_loses_a_response_and_resends_an_empty
 
     let request = Req::post("/drop").auth("a").key("k");
     let lost = proxy.send(&request);
-    assert!(lost.expect(503, "", "unknown").has_header("retry-after"));
+    assert!(lost.assert_marked(503, "unknown").has_header("retry-after"));
     proxy
         .send(&request)
-        .expect(409, "outcome-unknown", "unknown");
+        .assert_problem(409, "outcome-unknown", "unknown");
     assert_eq!(application.executions("k"), 1);
 
     // Varnish can deliver a response before it returns the connection to its pool.
     proxy.wait_until("Varnish resends a request", || {
         let key = application.requests().len().to_string();
-        proxy.send(&Req::post("/connect")).expect(204, "", "");
+        proxy.send(&Req::post("/connect")).assert_unmarked(204);
         proxy.send(&Req::new("POST", "/drop").auth("a").key(&key));
         application.executions(&key) == 2
     });
@@ -382,13 +382,13 @@ fn varnish_recipe_sends_an_empty_post_once() {
     let proxy = varnish.oncegate().start();
 
     for key in ["k1", "k2", "k3"] {
-        proxy.send(&Req::post("/connect")).expect(204, "", "");
+        proxy.send(&Req::post("/connect")).assert_unmarked(204);
 
         let request = Req::new("POST", "/drop").auth("a").key(key);
-        proxy.send(&request).expect(503, "", "unknown");
+        proxy.send(&request).assert_marked(503, "unknown");
         proxy
             .send(&request)
-            .expect(409, "outcome-unknown", "unknown");
+            .assert_problem(409, "outcome-unknown", "unknown");
         assert_eq!(application.executions(key), 1);
     }
 }
@@ -404,7 +404,7 @@ fn fastcgi_recipe_releases_the_key_only_while_php_is_stopped() {
     assert_eq!(
         proxy
             .send(&Req::pay("k"))
-            .expect(503, "", "released")
+            .assert_released(503)
             .header("retry-after"),
         Some("1")
     );
@@ -413,15 +413,17 @@ fn fastcgi_recipe_releases_the_key_only_while_php_is_stopped() {
         tools::command("php-cgi").args(["-b", &port.address.to_string()]),
         port.address,
     );
-    proxy.send(&Req::pay("k")).expect(200, "", "executed");
+    proxy.send(&Req::pay("k")).assert_executed(200);
     let crash = Req::post("/crash").auth("a").key("crash");
     assert!(
         !proxy
             .send(&crash)
-            .expect(502, "", "unknown")
+            .assert_marked(502, "unknown")
             .has_header("retry-after")
     );
-    proxy.send(&crash).expect(409, "outcome-unknown", "unknown");
+    proxy
+        .send(&crash)
+        .assert_problem(409, "outcome-unknown", "unknown");
     assert_eq!(
         fs::read_to_string(root.path().join("executions")).unwrap(),
         "xx"
@@ -446,8 +448,8 @@ fn nginx_in_front_of_the_socket_keeps_the_host_that_a_route_matches() {
 
     let front = Address::Tcp(nginx.port.address);
     let payment = Req::pay("k").host("shop.test");
-    payment.send(&front).expect(201, "", "executed");
-    payment.send(&front).expect(201, "", "replayed");
+    payment.send(&front).assert_executed(201);
+    payment.send(&front).assert_replayed(201);
     assert_eq!(application.executions("k"), 1);
 }
 
@@ -484,8 +486,8 @@ fn nginx_of_the_deployment_guide_replaces_forged_headers_and_skips_a_stopped_ins
     }
 
     let (client, front) = (TlsClient::trusting(&ca), Address::Tcp(nginx.port.address));
-    client.send(&front, &payment).expect(201, "", "executed");
-    client.send(&front, &payment).expect(201, "", "replayed");
+    client.send(&front, &payment).assert_executed(201);
+    client.send(&front, &payment).assert_replayed(201);
     assert_eq!(application.executions("k"), 1);
 
     let received = &application.requests()[0];

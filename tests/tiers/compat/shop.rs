@@ -113,7 +113,7 @@ impl Shop {
     pub(crate) fn send(&self, request: Req) -> Value {
         request
             .send(&Address::Tcp(self.port.address))
-            .expect(200, "", "")
+            .assert_unmarked(200)
             .json()
     }
 }

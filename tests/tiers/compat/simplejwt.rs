@@ -62,18 +62,22 @@ fn only_the_renewed_token_gets_the_lost_response() {
     let renewed = shop.send(post("/token/refresh", &alice));
     assert_ne!(renewed["access"], alice["access"]);
     let retry = proxy.send_until_not(&payment(&renewed["access"]), "in-progress");
-    assert_eq!(retry.expect(201, "", "replayed").json()["id"], "pay_1");
+    assert_eq!(retry.assert_replayed(201).json()["id"], "pay_1");
 
     // A refresh token is another caller, whom the API refuses.
-    send(&alice["refresh"]).expect(401, "", "released");
+    send(&alice["refresh"]).assert_released(401);
 
     // The first token shows that the other two fail only by their signature and their expiry.
-    send(&access_token(SECRET, now() + 300)).expect(201, "", "replayed");
-    send(&access_token("forged", now() + 300)).expect(401, "caller-unknown", "not-executed");
-    send(&access_token(SECRET, now() - 300)).expect(401, "caller-unknown", "not-executed");
+    send(&access_token(SECRET, now() + 300)).assert_replayed(201);
+    send(&access_token("forged", now() + 300)).assert_problem(
+        401,
+        "caller-unknown",
+        "not-executed",
+    );
+    send(&access_token(SECRET, now() - 300)).assert_problem(401, "caller-unknown", "not-executed");
     assert_eq!(shop.executions(), 1);
 
     let of_bob = send(&shop.log_in("bob")["access"]);
-    assert_eq!(of_bob.expect(201, "", "executed").json()["id"], "pay_2");
+    assert_eq!(of_bob.assert_executed(201).json()["id"], "pay_2");
     assert_eq!(shop.executions(), 2);
 }

@@ -28,11 +28,11 @@ use crate::support::{
 /// Executes `request` with the header `name`, and asserts that only the same value gets the replay.
 fn assert_compared(proxy: &Proxy, request: &Req, name: &str) {
     let with = |value: &str| request.clone().header(name, value);
-    proxy.send(&with("A")).expect(201, "", "executed");
+    proxy.send(&with("A")).assert_executed(201);
     for other in [with("secret-B"), with(""), with("A").header(name, "B")] {
         let text = proxy
             .send(&other)
-            .expect(409, "caller-changed", "mismatch")
+            .assert_problem(409, "caller-changed", "mismatch")
             .text();
         assert!(
             text.contains(&name.to_lowercase()) && !text.contains("secret-B"),
@@ -41,8 +41,8 @@ fn assert_compared(proxy: &Proxy, request: &Req, name: &str) {
     }
     proxy
         .send(request)
-        .expect(409, "caller-changed", "mismatch");
-    proxy.send(&with("A")).expect(201, "", "replayed");
+        .assert_problem(409, "caller-changed", "mismatch");
+    proxy.send(&with("A")).assert_replayed(201);
 }
 
 /// Runs `keys show --key k1` with additional arguments.

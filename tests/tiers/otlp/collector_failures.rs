@@ -42,7 +42,7 @@ fn send_requests(proxy: &Proxy) {
         drop(
             proxy
                 .send(&Req::pay(&format!("k{number}")))
-                .expect(201, "", "executed")
+                .assert_executed(201)
                 .text(),
         )
     });
@@ -64,7 +64,7 @@ fn unreachable_collector_drops_spans_and_logs_once() {
     proxy.wait_until("all spans are dropped", || {
         counts(&proxy) == [0, TOTAL_SPANS]
     });
-    proxy.send(&Req::pay("again")).expect(201, "", "executed");
+    proxy.send(&Req::pay("again")).assert_executed(201);
     proxy.wait_until("the new spans are dropped", || {
         counts(&proxy) == [0, TOTAL_SPANS + SPANS_PER_REQUEST]
     });
@@ -93,7 +93,7 @@ fn unresponsive_collector_delays_neither_requests_nor_shutdown() {
         || matches!(counts(&proxy), [0, undelivered] if undelivered > 0),
     );
     // Shutdown waits only for the final flush timeout.
-    proxy.send(&Req::pay("last")).expect(201, "", "executed");
+    proxy.send(&Req::pay("last")).assert_executed(201);
     let started = Instant::now();
     proxy.sigterm();
     assert_eq!(proxy.wait_exit(DEADLINE), 0);
@@ -142,7 +142,7 @@ fn rejected_export_is_not_retried() {
     collector.0.set_script(Script::on_request(|exchange| {
         exchange.respond(200, &[], b"")
     }));
-    proxy.send(&Req::pay("taken")).expect(201, "", "executed");
+    proxy.send(&Req::pay("taken")).assert_executed(201);
     proxy.wait_until("the new spans are exported", || {
         counts(&proxy) == [SPANS_PER_REQUEST, TOTAL_SPANS]
     });
@@ -154,7 +154,7 @@ fn rejected_export_is_not_retried() {
 fn export_is_retried_after_503() {
     let (collector, upstream) = (Collector::with_status(503), Upstream::payments());
     let mut proxy = collector.proxy_for(&upstream).start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     collector.0.wait_requests(1);
     collector.0.set_script(Script::on_request(|exchange| {
         exchange.respond(200, &[], b"")
@@ -173,14 +173,14 @@ fn collector_connection_is_reused_and_reopened() {
     for number in 1..=3 {
         proxy
             .send(&Req::pay(&format!("k{number}")))
-            .expect(201, "", "executed");
+            .assert_executed(201);
         proxy.wait_until("all spans are exported", || {
             counts(&proxy) == [SPANS_PER_REQUEST * number, 0]
         });
     }
     assert_eq!(collector.0.connections(), 1);
     collector.0.close_idle();
-    proxy.send(&Req::pay("k9")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k9")).assert_executed(201);
     proxy.wait_until("all spans are exported", || {
         counts(&proxy) == [SPANS_PER_REQUEST * 4, 0]
     });

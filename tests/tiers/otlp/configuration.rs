@@ -26,7 +26,7 @@ fn traces_variables_override_general_ones() {
     let mut proxy = proxy_with_unreachable_endpoint(&upstream)
         .env("OTEL_EXPORTER_OTLP_ENDPOINT", &base)
         .start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     collector.shut_down_and_collect(&mut proxy);
     assert_eq!(collector.requests()[0].target, "/base/v1/traces");
 
@@ -41,7 +41,7 @@ fn traces_variables_override_general_ones() {
         );
     let already = collector.requests().len();
     let mut proxy = proxy.start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     assert_eq!(other.shut_down_and_collect(&mut proxy).len(), 4);
     assert_eq!(collector.requests().len(), already);
     let export = &other.requests()[0];
@@ -86,7 +86,7 @@ fn environment_alone_enables_export_and_empty_values_are_ignored() {
     ];
     let mut proxy = Proxy::spawn_with(&config, &args);
     proxy.wait_ready();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     let spans = collector.shut_down_and_collect(&mut proxy);
     assert_eq!(names(&spans), ["POST", "POST _defaults", "claim", "finish"]);
     assert_eq!(spans[0].resource["service.name"], "payments-proxy");
@@ -115,7 +115,7 @@ fn disabled_export_leaves_trace_headers_unchanged() {
         let mut proxy = proxy.start();
         proxy
             .send(&Req::pay("k1").header("traceparent", TRACEPARENT))
-            .expect(201, "", "executed");
+            .assert_executed(201);
         assert_eq!(
             upstream.last_request().headers("traceparent"),
             [TRACEPARENT],
@@ -150,8 +150,8 @@ fn sampler_is_read_from_the_environment() {
         let mut proxy = proxy.env("OTEL_TRACES_SAMPLER_ARG", argument).start();
         proxy
             .send(&Req::pay("k1").header("traceparent", TRACEPARENT))
-            .expect(201, "", "executed");
-        proxy.send(&Req::pay("k2")).expect(201, "", "executed");
+            .assert_executed(201);
+        proxy.send(&Req::pay("k2")).assert_executed(201);
         let flag = if root == 1 { "-01" } else { "-00" };
         assert!(
             upstream
@@ -182,7 +182,7 @@ fn tls_collector_must_be_trusted() {
         .clone()
         .env("OTEL_EXPORTER_OTLP_CERTIFICATE", &ca)
         .start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     assert_eq!(collector.shut_down_and_collect(&mut proxy).len(), 4);
 
     let other = TestCa::new();
@@ -191,7 +191,7 @@ fn tls_collector_must_be_trusted() {
     let mut proxy = short_timeout
         .env("OTEL_EXPORTER_OTLP_CERTIFICATE", &untrusted_ca)
         .start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     proxy.wait_log_text("the TLS handshake failed: invalid peer certificate");
     assert_eq!(
         collector.shut_down_and_collect(&mut proxy).len(),
@@ -207,14 +207,14 @@ fn reload_switches_endpoint_without_losing_spans() {
         .proxy_for(&upstream)
         .env("OTEL_BSP_SCHEDULE_DELAY", "600000");
     let mut proxy = config.start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     config
         .set("telemetry", &format!("otlp_endpoint = {:?}", other.0.url()))
         .write();
     proxy.sighup();
     proxy.wait_event("reloaded");
     one.wait_spans(4);
-    proxy.send(&Req::pay("k2")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k2")).assert_executed(201);
     assert_eq!(other.shut_down_and_collect(&mut proxy).len(), 4);
     assert_eq!(one.spans().len(), 4);
 }
@@ -261,7 +261,7 @@ fn invalid_variables_are_logged_and_not_fatal() {
     ] {
         let collector = Collector::start();
         let mut proxy = collector.proxy_for(&upstream).env(name, value).start();
-        proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+        proxy.send(&Req::pay("k1")).assert_executed(201);
         proxy.wait_log_text(message);
         assert_eq!(proxy.log_count("canary"), 0);
         proxy.sigterm();

@@ -55,17 +55,17 @@ fn request_and_response_data_is_not_exported() {
             .key(&format!("canary-key-{number}"))
             .body("{\"card\":\"canary-body\"}")
     };
-    proxy.send(&request("POST", 1)).expect(201, "", "executed");
-    proxy.send(&request("POST", 1)).expect(201, "", "replayed");
+    proxy.send(&request("POST", 1)).assert_executed(201);
+    proxy.send(&request("POST", 1)).assert_replayed(201);
     proxy
         .send(&request("POST", 1).body("canary-body-2"))
-        .expect(422, "key-reused", "mismatch");
+        .assert_problem(422, "key-reused", "mismatch");
     proxy
         .send(&request("POST", 2))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     proxy
         .send(&request("CANARY-METHOD", 3))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     let spans = collector.shut_down_and_collect(&mut proxy);
     assert_eq!(spans.len(), 4 + 2 + 2 + 4 + 4, "{:?}", names(&spans));
     let sent = collector.0.bytes();
@@ -85,7 +85,7 @@ fn trace_id_equal_to_the_idempotency_key_is_replaced() {
     let mut proxy = collector.proxy_for(&upstream).start();
     proxy
         .send(&Req::pay(KEY).header("traceparent", &format!("00-{KEY}-00f067aa0ba902b7-01")))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     let spans = collector.shut_down_and_collect(&mut proxy);
     assert_eq!(spans.len(), 4, "{:?}", names(&spans));
     assert!(

@@ -34,12 +34,12 @@ fn replay_links(backend: &Backend) {
     let (collector, upstream) = (Collector::start(), Upstream::payments());
     let mut proxy = collector.proxy_for(&upstream).store(&backend.url()).start();
     let first = proxy.send(&Req::pay("k1"));
-    first.expect(201, "", "executed");
+    first.assert_executed(201);
     let spans = collector.shut_down_and_collect(&mut proxy);
     let executed = server_span(&spans, "executed");
     proxy.restart();
     let again = proxy.send(&Req::pay("k1"));
-    again.expect(201, "", "replayed");
+    again.assert_replayed(201);
     assert_eq!(
         (again.header("Idempotent-Replayed"), &again.body),
         (Some("true"), &first.body)
@@ -60,8 +60,8 @@ fn encrypted_record_stores_its_trace_context() {
         .set("store", key)
         .set("store", &key.replace("encryption_key", "hash_key"))
         .start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
-    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
+    proxy.send(&Req::pay("k1")).assert_replayed(201);
     let spans = collector.shut_down_and_collect(&mut proxy);
     let (executed, replayed) = (
         server_span(&spans, "executed"),
@@ -81,26 +81,16 @@ fn records_are_compatible_with_and_without_export() {
         collector.shut_down_and_collect(&mut proxy)
     };
     run(&tracing, &|proxy| {
-        drop(
-            proxy
-                .send(&Req::pay("traced"))
-                .expect(201, "", "executed")
-                .text(),
-        )
+        drop(proxy.send(&Req::pay("traced")).assert_executed(201).text())
     });
     run(&untraced, &|proxy| {
         let replay = proxy.send(&Req::pay("traced"));
-        replay.expect(201, "", "replayed");
+        replay.assert_replayed(201);
         assert_eq!(replay.headers("Idempotent-Replayed"), ["true"]);
-        proxy.send(&Req::pay("silent")).expect(201, "", "executed");
+        proxy.send(&Req::pay("silent")).assert_executed(201);
     });
     let spans = run(&tracing, &|proxy| {
-        drop(
-            proxy
-                .send(&Req::pay("silent"))
-                .expect(201, "", "replayed")
-                .text(),
-        )
+        drop(proxy.send(&Req::pay("silent")).assert_replayed(201).text())
     });
     assert!(server_span(&spans, "replayed").links.is_empty());
 }
@@ -124,10 +114,10 @@ fn stored_trace_context_cannot_be_leaked_or_forged() {
         .defaults(keep)
         .start();
     let first = proxy.send(&Req::pay("k1"));
-    first.expect(201, "", "executed");
+    first.assert_executed(201);
     assert!(!first.has_header("Idempotent-Replayed"));
     let again = proxy.send(&Req::pay("k1"));
-    again.expect(201, "", "replayed");
+    again.assert_replayed(201);
     assert_eq!(again.headers("Idempotent-Replayed"), ["true"]);
     assert_eq!(
         again.headers("traceparent").len(),

@@ -30,7 +30,7 @@ fn execution_has_claim_upstream_and_finish_child_spans() {
     let request = Req::pay("k1")
         .header("Traceparent", &traceparent("01"))
         .header("tracestate", "a=1,b=2");
-    proxy.send(&request).expect(201, "", "executed");
+    proxy.send(&request).assert_executed(201);
     assert!(
         collector.spans().is_empty(),
         "spans were exported before the batch delay"
@@ -155,7 +155,7 @@ fn request_without_valid_traceparent_starts_a_new_trace() {
         if let Some(broken) = broken {
             request = request.header("traceparent", broken);
         }
-        proxy.send(&request).expect(201, "", "executed");
+        proxy.send(&request).assert_executed(201);
         let forwarded = upstream.last_request();
         assert_eq!(
             (
@@ -197,14 +197,14 @@ fn unsampled_trace_is_propagated_but_not_exported() {
     let mut proxy = collector.proxy_for(&upstream).start();
     proxy
         .send(&Req::pay("k1").header("traceparent", &traceparent("00")))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     let forwarded = upstream.last_request();
     let forwarded = forwarded.header("traceparent").unwrap();
     assert!(
         forwarded.starts_with(&format!("00-{TRACE}-")) && forwarded.ends_with("-00"),
         "{forwarded}"
     );
-    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("k1")).assert_replayed(201);
     let spans = collector.shut_down_and_collect(&mut proxy);
     // The original was not sampled, so the replay has no link.
     assert_eq!(names(&spans), ["POST pay", "claim"]);
@@ -279,7 +279,7 @@ fn errors_are_recorded_on_the_failing_span() {
             let request = Req::pay(key).body(body);
             proxy
                 .send(&request)
-                .expect(status, problem_type, idempotency_status);
+                .assert_summary(status, problem_type, idempotency_status);
             let expected = if key == "k1" && idempotency_status == "mismatch" {
                 2
             } else {
@@ -337,7 +337,7 @@ fn errors_are_recorded_on_the_failing_span() {
 
     proxy
         .send(&Req::post("/pay").auth("a"))
-        .expect(400, "key-missing", "not-executed");
+        .assert_problem(400, "key-missing", "not-executed");
     let spans = collector.shut_down_and_collect(&mut proxy);
     let refused: Vec<_> = spans
         .iter()
@@ -363,7 +363,9 @@ fn bypassed_request_is_traced() {
         .defaults("store_down = \"bypass\"")
         .skip_ready_wait();
     let mut proxy = proxy.start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "unprotected");
+    proxy
+        .send(&Req::pay("k1"))
+        .assert_marked(201, "unprotected");
     let forwarded = upstream.last_request();
     let spans = collector.shut_down_and_collect(&mut proxy);
     assert_eq!(names(&spans), ["POST", "POST pay", "claim"]);
@@ -392,7 +394,7 @@ fn late_response_is_recorded_in_the_original_trace() {
         .start();
     proxy
         .send(&Req::pay("k1"))
-        .expect(504, "outcome-unknown", "in-progress");
+        .assert_problem(504, "outcome-unknown", "in-progress");
     let spans = collector.wait_spans(2);
     let server = span_named(&spans, "POST pay");
     assert_eq!(
@@ -407,7 +409,7 @@ fn late_response_is_recorded_in_the_original_trace() {
         finish.start > server.end && finish.parent == server.id,
         "{spans:#?}"
     );
-    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("k1")).assert_replayed(201);
     let spans = collector.shut_down_and_collect(&mut proxy);
     let links: Vec<_> = spans.iter().flat_map(|span| &span.links).collect();
     assert_eq!(links, [&(server.trace.clone(), server.id.clone())]);
@@ -421,9 +423,9 @@ fn fingerprint_uses_the_clients_traceparent() {
         .defaults("fingerprint = { headers = [\"traceparent\"] }")
         .start();
     let first = Req::pay("k1").header("traceparent", &traceparent("01"));
-    proxy.send(&first).expect(201, "", "executed");
-    proxy.send(&first).expect(201, "", "replayed");
+    proxy.send(&first).assert_executed(201);
+    proxy.send(&first).assert_replayed(201);
     proxy
         .send(&Req::pay("k1").header("traceparent", &traceparent("00")))
-        .expect(422, "key-reused", "mismatch");
+        .assert_problem(422, "key-reused", "mismatch");
 }

@@ -69,7 +69,7 @@ fn overflow_log() -> (KillOnDrop, PipeReader) {
     for number in 0..1000 {
         Req::pay(&format!("k{number}"))
             .send(&address)
-            .expect(201, "", "executed");
+            .assert_executed(201);
     }
     (proxy, log)
 }

@@ -72,9 +72,7 @@ fn seed(config: &ProxyBuilder, keys: &[impl AsRef<str> + Sync]) {
     let address = proxy.address();
     parallel(CLIENTS, |client| {
         for key in keys.iter().skip(client).step_by(CLIENTS) {
-            order(key.as_ref())
-                .send(address)
-                .expect(201, "", "executed");
+            order(key.as_ref()).send(address).assert_executed(201);
         }
     });
     stop(proxy);
@@ -133,7 +131,7 @@ fn hold_after_listing(source: &Backend, relay: &FaultRelay) {
 #[track_caller]
 fn expect_unavailable(proxy: &Proxy, key: &str) {
     let response = proxy.send(&order(key));
-    response.expect(503, "store-unavailable", "not-executed");
+    response.assert_problem(503, "store-unavailable", "not-executed");
 }
 
 /// Runs the scenarios at the same time, because a move from a shared store spends ten seconds
@@ -301,7 +299,7 @@ fn every_retry_gets_what_it_got_before(from: &Backend, to: &Backend) {
     assert!(retry_all(&proxy) == answers);
     proxy
         .send(&order("held"))
-        .expect(409, "outcome-unknown", "unknown");
+        .assert_problem(409, "outcome-unknown", "unknown");
     assert_eq!(upstream.executions_total(), 11);
     assert_eq!(
         list_all(&proxy, "state=unknown")
@@ -310,7 +308,7 @@ fn every_retry_gets_what_it_got_before(from: &Backend, to: &Backend) {
             .count(),
         3
     );
-    proxy.send(&order("fresh")).expect(201, "", "executed");
+    proxy.send(&order("fresh")).assert_executed(201);
     assert_eq!(proxy.log_count("new namespace"), 0);
     latch.open();
 }
@@ -387,10 +385,7 @@ fn killed_copy_is_completed_by_the_next_and_a_cluster_works_on_either_side() {
         let proxy = config.start();
         for key in &keys {
             let retry = proxy.send(&order(key));
-            assert_eq!(
-                retry.expect(201, "", "replayed").text(),
-                format!("paid {key}")
-            );
+            assert_eq!(retry.assert_replayed(201).text(), format!("paid {key}"));
         }
     };
     replay_all(&new);
@@ -433,7 +428,7 @@ fn locked_file_and_destination_in_use_are_refused() {
             shared.proxy(&upstream).defaults("lease = '10m'"),
         );
         let (local, remote) = (file.start(), server.start());
-        local.send(&order("small")).expect(201, "", "executed");
+        local.send(&order("small")).assert_executed(201);
         let both = || {
             [
                 migrate(&url_of(&embedded, &file), &server, &[]),

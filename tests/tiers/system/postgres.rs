@@ -35,7 +35,7 @@ fn expect_service(proxy: &Proxy, upstream: &Upstream, key: &str) {
 fn expect_unavailable(proxy: &Proxy, upstream: &Upstream, key: &str) {
     proxy
         .send(&Req::pay(key))
-        .expect(503, "store-unavailable", "not-executed");
+        .assert_problem(503, "store-unavailable", "not-executed");
     assert_eq!(upstream.executions(key), 0);
 }
 

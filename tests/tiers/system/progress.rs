@@ -14,7 +14,7 @@ const ERASE_LINE: &str = "\x1b[2K";
 fn progress_appears_only_on_a_terminal_and_is_erased() {
     let (upstream, source) = (Upstream::payments(), RedisServer::start());
     let proxy = Proxy::builder(&upstream).store(&source.url()).start();
-    proxy.send(&Req::pay("k")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k")).assert_executed(201);
 
     let destination = RedisServer::start();
     let config = Proxy::builder(&upstream).store(&destination.url());

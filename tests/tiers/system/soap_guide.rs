@@ -118,16 +118,12 @@ fn faults_are_resolved_by_the_example_lookup_service() {
 
     proxy
         .send(&transfer("guessable", 1, "a"))
-        .expect(400, "key-invalid", "not-executed");
+        .assert_problem(400, "key-invalid", "not-executed");
     proxy
         .send(&transfer(&key(1), 1, "wrong"))
-        .expect(500, "", "released");
-    proxy
-        .send(&transfer(&key(1), 1, "a"))
-        .expect(200, "", "executed");
-    proxy
-        .send(&transfer(&key(1), 1, "b"))
-        .expect(200, "", "replayed");
+        .assert_released(500);
+    proxy.send(&transfer(&key(1), 1, "a")).assert_executed(200);
+    proxy.send(&transfer(&key(1), 1, "b")).assert_replayed(200);
     let checks = "oncegate_probe_checks_total{route=\"transfer\",verdict=\"executed\"}";
     proxy.wait_until("a check has passed", || {
         Scrape::fetch(&proxy).get(checks) > 0.0
@@ -135,14 +131,14 @@ fn faults_are_resolved_by_the_example_lookup_service() {
 
     proxy
         .send(&transfer(&key(2), 1, "fail-after"))
-        .expect(500, "", "unknown");
+        .assert_marked(500, "unknown");
     // A failed query must not read as "not executed".
     database
         .execute_batch("ALTER TABLE transfers RENAME TO hidden")
         .unwrap();
     proxy
         .send(&transfer(&key(2), 1, "c"))
-        .expect(409, "outcome-unknown", "unknown");
+        .assert_problem(409, "outcome-unknown", "unknown");
     database
         .execute_batch("ALTER TABLE hidden RENAME TO transfers")
         .unwrap();
@@ -155,7 +151,7 @@ fn faults_are_resolved_by_the_example_lookup_service() {
     let replay = proxy.send(&transfer(&key(2), 1, "d"));
     assert!(
         replay
-            .expect(200, "", "replayed")
+            .assert_replayed(200)
             .text()
             .contains("<TransferResult>3<"),
         "{replay:?}"
@@ -167,9 +163,9 @@ fn faults_are_resolved_by_the_example_lookup_service() {
 
     proxy
         .send(&transfer(&key(3), 900, "fail-before"))
-        .expect(500, "", "unknown");
+        .assert_marked(500, "unknown");
     proxy
         .send(&transfer(&key(3), 900, "e"))
-        .expect(200, "", "executed");
+        .assert_executed(200);
     assert_eq!(api.executions_total(), 3);
 }

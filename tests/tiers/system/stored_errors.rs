@@ -58,7 +58,7 @@ fn guide_clears_the_errors_of_a_bad_release_without_a_duplicate() {
         .route("name = 'create-payment'\npath = '/pay'\nreference = ['json:/order_id']")
         .start();
     for order in &orders {
-        proxy.send(&request(order)).expect(500, "", "executed");
+        proxy.send(&request(order)).assert_executed(500);
     }
     upstream.set_script(Script::pay());
 
@@ -79,13 +79,13 @@ fn guide_clears_the_errors_of_a_bad_release_without_a_duplicate() {
     for retry in ["executed", "replayed"] {
         let [lost, lost_after_decline, paid @ .., altered, without] =
             orders.each_ref().map(|order| proxy.send(&request(order)));
-        lost.expect(201, "", retry);
-        lost_after_decline.expect(201, "", retry);
+        lost.assert_marked(201, retry);
+        lost_after_decline.assert_marked(201, retry);
         for response in paid {
-            response.expect(409, "response-not-stored", "executed");
+            response.assert_problem(409, "response-not-stored", "executed");
         }
-        altered.expect(500, "", "replayed");
-        without.expect(500, "", "replayed");
+        altered.assert_replayed(500);
+        without.assert_replayed(500);
 
         let again = run_shell(&proxy, commands.last().unwrap());
         expect_summary(
@@ -114,7 +114,7 @@ fn late_error(backend: &Backend) {
 
     holder.sigcont();
     latch.open();
-    first.response().expect(500, "", "executed");
+    first.response().assert_executed(500);
     let completed = records(&proxy, &["--status", "500"]).remove(0);
     assert_eq!(completed["attempt"], rows[0]["attempt"]);
 
@@ -130,6 +130,6 @@ fn late_error(backend: &Backend) {
         "not unknown",
     );
 
-    proxy.send(&Req::pay("k")).expect(500, "", "replayed");
+    proxy.send(&Req::pay("k")).assert_replayed(500);
     assert_eq!(upstream.executions_total(), 1);
 }

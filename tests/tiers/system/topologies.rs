@@ -156,7 +156,7 @@ fn expect_replays(proxy: &Proxy, upstream: &Upstream, load: &LoadResult) {
             }
             *recorded || replay.status == 201
         });
-        replay.expect(201, "", "replayed");
+        replay.assert_replayed(201);
         assert_eq!(replay.text(), *response, "{key}");
     }
     assert_eq!(upstream.executions_total(), before);

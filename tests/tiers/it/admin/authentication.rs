@@ -50,7 +50,7 @@ fn other_endpoints_require_the_token() {
         }
     }
     assert!(proxy.is_running());
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     let response = Req::get("/nothing").auth(ADMIN_TOKEN).send(proxy.admin());
     assert_eq!(response.status, 404);
     let response = Req::get("/drain").auth(ADMIN_TOKEN).send(proxy.admin());
@@ -124,7 +124,7 @@ fn proxy_listener_forwards_admin_paths() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
     for path in ["/livez", "/readyz", "/metrics", "/drain"] {
-        proxy.send(&Req::get(path)).expect(201, "", "");
+        proxy.send(&Req::get(path)).assert_unmarked(201);
     }
     assert_eq!(upstream.requests().len(), 4);
 }
@@ -137,6 +137,6 @@ fn admin_listener_can_be_disabled() {
         .set("admin", "listen = \"off\"")
         .skip_ready_wait()
         .start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     assert_eq!(proxy.log_count("admin listening"), 0);
 }

@@ -58,13 +58,13 @@ fn overview_counts_protected_requests() {
         proxy.send(&Req::pay("a"));
         proxy
             .send(&Req::pay("a").body("changed"))
-            .expect(422, "key-reused", "mismatch");
+            .assert_problem(422, "key-reused", "mismatch");
     }
     proxy.send(&Req::get("/unprotected"));
     upstream.set_script(Script::on_request(|exchange| exchange.close()));
     proxy
         .send(&Req::pay("b"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
 
     let overview = Req::get("/overview")
         .auth(ADMIN_TOKEN)

@@ -23,19 +23,19 @@ fn each_request_is_counted_once_by_outcome() {
     );
 
     let pay = |key: &str| Req::pay(key);
-    proxy.send(&pay("k1")).expect(201, "", "executed");
+    proxy.send(&pay("k1")).assert_executed(201);
     for _ in 0..3 {
-        proxy.send(&pay("k1")).expect(201, "", "replayed");
+        proxy.send(&pay("k1")).assert_replayed(201);
     }
     proxy
         .send(&pay("k1").body("another"))
-        .expect(422, "key-reused", "mismatch");
+        .assert_problem(422, "key-reused", "mismatch");
     proxy
         .send(&pay("k2").without("Idempotency-Key"))
-        .expect(400, "key-missing", "not-executed");
+        .assert_problem(400, "key-missing", "not-executed");
     proxy
         .send(&pay("k3").header("Idempotency-Key", "k4"))
-        .expect(400, "key-invalid", "not-executed");
+        .assert_problem(400, "key-invalid", "not-executed");
     assert_eq!(proxy.send(&Req::get("/pay/1")).status, 201);
 
     let after = Scrape::fetch(&proxy);
@@ -77,7 +77,7 @@ fn overhead_excludes_upstream_time() {
         exchange.pay();
     }));
     let proxy = Proxy::builder(&upstream).route(PAY).start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     let scrape = Scrape::fetch(&proxy);
     let overhead = scrape.get("oncegate_overhead_seconds_sum{route=\"pay\",outcome=\"executed\"}");
     let upstream =
@@ -97,10 +97,10 @@ fn blocked_and_waiting_duplicates_are_counted_separately() {
         .start();
     proxy
         .send(&Req::pay("lost"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     proxy
         .send(&Req::pay("lost"))
-        .expect(409, "outcome-unknown", "unknown");
+        .assert_problem(409, "outcome-unknown", "unknown");
     let scrape = Scrape::fetch(&proxy);
     scrape.expect("pay", &[("executed", 1), ("unknown_blocked", 1)]);
     assert_eq!(
@@ -135,8 +135,8 @@ fn blocked_and_waiting_duplicates_are_counted_separately() {
         1.0
     );
     resume.send(()).unwrap();
-    first.join().unwrap().expect(201, "", "executed");
-    waiting.join().unwrap().expect(201, "", "replayed");
+    first.join().unwrap().assert_executed(201);
+    waiting.join().unwrap().assert_replayed(201);
     let scrape = Scrape::fetch(&proxy);
     scrape.expect(
         "pay",
@@ -155,7 +155,7 @@ fn unreachable_upstream_is_counted_as_connect_failure() {
         .start();
     proxy
         .send(&Req::pay("k1"))
-        .expect(502, "upstream-unreachable", "not-executed");
+        .assert_problem(502, "upstream-unreachable", "not-executed");
     assert_eq!(proxy.send(&Req::get("/")).status, 502);
     let scrape = Scrape::fetch(&proxy);
     scrape.expect("_defaults", &[("unreachable", 1), ("passthrough", 1)]);
@@ -231,7 +231,7 @@ fn manual_resolution_is_counted() {
     let proxy = Proxy::builder(&upstream).route(PAY).start();
     proxy
         .send(&Req::pay("k1"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     let token = crate::support::proxy::ADMIN_TOKEN;
     let listed = Req::get("/records?state=unknown")
         .auth(token)
@@ -253,13 +253,13 @@ fn manual_resolution_is_counted() {
 fn reload_preserves_route_counters_and_reports_its_result() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).route(PAY).start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     let refund = "name = \"refund\"\npath = \"/api/refunds\"\nmethods = [\"POST\"]";
     let toml = proxy.config.toml();
     std::fs::write(proxy.config.file(), format!("{toml}[[route]]\n{refund}\n")).unwrap();
     proxy.sighup();
     proxy.wait_event("reloaded");
-    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("k1")).assert_replayed(201);
     let scrape = Scrape::fetch(&proxy);
     scrape.expect("pay", &[("executed", 1), ("replayed", 1)]);
     scrape.expect("refund", &[]);

@@ -25,7 +25,7 @@ fn only_the_get_operations_of_the_openapi_document_are_allowed() {
     let proxy = with_read_token(&Proxy::builder(&upstream), READ_TOKEN)
         .set("admin", "show_responses = true")
         .start();
-    proxy.send(&Req::pay("k")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k")).assert_executed(201);
     let id = id_of(&single_record(&proxy, ""));
 
     let document = proxy.admin_get("/openapi.json").json();
@@ -44,7 +44,7 @@ fn only_the_get_operations_of_the_openapi_document_are_allowed() {
             assert_eq!(read(&proxy, &target).status, 405, "{path}");
         }
     }
-    proxy.send(&Req::pay("k")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("k")).assert_replayed(201);
     assert_eq!(upstream.executions_total(), 1);
 
     assert_eq!(release(&proxy, &id, false).status, 200);

@@ -16,7 +16,7 @@ fn unauthenticated_and_cross_origin_requests_are_rejected() {
     let proxy = Proxy::builder(&upstream).start();
     proxy
         .send(&Req::pay("k1"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     let id = id_of(&single_record(&proxy, "state=unknown"));
     let payload = json!({ "executed": true, "reason": "r" }).to_string();
     let resolving = Req::new("POST", &format!("/records/{id}/resolve")).body(payload);
@@ -54,10 +54,10 @@ fn unauthenticated_and_cross_origin_requests_are_rejected() {
     upstream.set_script(Script::pay());
     proxy
         .send(&Req::get("/records").auth(ADMIN_TOKEN))
-        .expect(201, "", "");
+        .assert_unmarked(201);
     proxy
         .send(&Req::pay("k1"))
-        .expect(409, "outcome-unknown", "unknown");
+        .assert_problem(409, "outcome-unknown", "unknown");
     // With a valid token, any `Host` is accepted.
     let by_service_name = resolving
         .auth(ADMIN_TOKEN)
@@ -74,7 +74,7 @@ fn audit_events_are_logged_at_any_log_level() {
         .start();
     proxy
         .send(&Req::pay("secret-key").auth("secret-token"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     proxy.config.clone().set("log", "level = \"error\"").write();
     proxy.sighup();
     let id = id_of(&single_record(&proxy, "state=unknown"));

@@ -142,7 +142,7 @@ fn unusable_token_file_disables_only_the_admin_api() {
                 .contains("fix admin.token_file"),
             "{file}"
         );
-        proxy.send(&Req::pay("k")).expect(201, "", "executed");
+        proxy.send(&Req::pay("k")).assert_executed(201);
     }
 }
 
@@ -169,7 +169,7 @@ fn assert_untrusted(builder: &ProxyBuilder, reason: &str) {
     let proxy = builder.start();
     proxy.wait_log_text(reason);
     assert_eq!(admin_status(&proxy, PLANTED_TOKEN), 403);
-    proxy.send(&Req::pay("k")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k")).assert_executed(201);
 
     let doctor = run_cli_in(builder.dir(), &["doctor"]);
     let words: Vec<_> = doctor.stdout.split_whitespace().collect();

@@ -23,7 +23,7 @@ fn start(verdicts: &[&str]) -> (Upstream, Proxy, Vec<Value>) {
         let key = format!("k{index}");
         proxy
             .send(&Req::pay(&key))
-            .expect(502, "outcome-unknown", "unknown");
+            .assert_problem(502, "outcome-unknown", "unknown");
         rows.extend(records(&proxy, &["--state", "unknown", "--search", &key]));
         assert_eq!(
             std::mem::replace(&mut rows[index]["verdict"], json!(verdict)),
@@ -66,16 +66,13 @@ fn file_is_previewed_applied_and_applied_again() {
             "0 resolved, 2 already applied, 1 skipped, 0 failed",
         );
         assert_eq!(
-            proxy
-                .send(&Req::pay("k0"))
-                .expect(201, "", "replayed")
-                .text(),
+            proxy.send(&Req::pay("k0")).assert_replayed(201).text(),
             "paid"
         );
-        proxy.send(&Req::pay("k1")).expect(201, "", status);
+        proxy.send(&Req::pay("k1")).assert_marked(201, status);
         proxy
             .send(&Req::pay("k2"))
-            .expect(409, "outcome-unknown", "unknown");
+            .assert_problem(409, "outcome-unknown", "unknown");
     }
     assert_eq!(upstream.executions_total(), 4);
 }
@@ -86,7 +83,7 @@ fn verdict_is_not_applied_to_a_later_attempt() {
     expect_summary(&apply_verdicts(&proxy, &rows, &[]), 0, "1 resolved");
     proxy
         .send(&Req::pay("k0"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     expect_summary(
         &apply_verdicts(&proxy, &rows, &[]),
         1,
@@ -123,7 +120,7 @@ fn verdict_is_not_applied_to_a_later_attempt() {
     );
     proxy
         .send(&Req::pay("k0"))
-        .expect(409, "outcome-unknown", "unknown");
+        .assert_problem(409, "outcome-unknown", "unknown");
     assert_eq!(upstream.executions("k0"), 2);
 }
 
@@ -145,7 +142,7 @@ fn contradictions_fail_without_stopping_other_rows() {
     );
     proxy
         .send(&Req::pay("k0"))
-        .expect(409, "response-not-stored", "executed");
+        .assert_problem(409, "response-not-stored", "executed");
 }
 
 #[test]
@@ -281,7 +278,7 @@ fn path_is_kept_until_the_record_is_completed() {
     upstream.set_script(Script::pay());
     proxy
         .send(&Req::post("/orders/8/capture").auth("a").key("k"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     assert_eq!(records(&proxy, &["--state", "completed"]).len(), 2);
     assert_eq!(records(&proxy, &["--search", "orders"]), [] as [Value; 0]);
 }
@@ -305,7 +302,7 @@ fn response_is_not_attached_if_another_caller_has_the_reference() {
     for (index, request) in requests.iter().enumerate() {
         proxy
             .send(request)
-            .expect(502, "outcome-unknown", "unknown");
+            .assert_problem(502, "outcome-unknown", "unknown");
         rows.extend(records(&proxy, &["--search", &format!("k{index}")]));
         (rows[index]["verdict"], rows[index]["status"]) = (json!("executed"), json!(201));
     }
@@ -313,7 +310,7 @@ fn response_is_not_attached_if_another_caller_has_the_reference() {
     upstream.set_script(Script::pay());
     proxy
         .send(&order("victim", "k5", "B-2"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
 
     expect_summary(
         &apply_verdicts(&proxy, &rows, &["--dry-run"]),
@@ -340,7 +337,7 @@ fn response_is_not_attached_if_another_caller_has_the_reference() {
     for request in &requests[..3] {
         proxy
             .send(request)
-            .expect(409, "outcome-unknown", "unknown");
+            .assert_problem(409, "outcome-unknown", "unknown");
     }
 
     expect_success(attach(victim, &["--status", "201", "--force"]));
@@ -350,8 +347,8 @@ fn response_is_not_attached_if_another_caller_has_the_reference() {
         0,
         "1 resolved, 2 already applied",
     );
-    proxy.send(&requests[0]).expect(201, "", "replayed");
+    proxy.send(&requests[0]).assert_replayed(201);
     proxy
         .send(&requests[1])
-        .expect(409, "response-not-stored", "executed");
+        .assert_problem(409, "response-not-stored", "executed");
 }

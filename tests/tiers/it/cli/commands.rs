@@ -156,7 +156,7 @@ fn otlp_endpoint_in_environment_is_a_warning_without_the_feature() {
     let traceparent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
     proxy
         .send(&Req::pay("k1").header("traceparent", traceparent))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     assert_eq!(
         upstream.last_request().headers("traceparent"),
         [traceparent]
@@ -203,17 +203,17 @@ fn run_without_config_file_protects_keyed_requests() {
     // The log warns that anonymous callers share one scope.
     proxy.wait_log_text("anonymous");
     let request = Req::post("/pay").key("k1");
-    proxy.send(&request).expect(201, "", "executed");
-    proxy.send(&request).expect(201, "", "replayed");
+    proxy.send(&request).assert_executed(201);
+    proxy.send(&request).assert_replayed(201);
     proxy
         .send(&Req::post("/required"))
-        .expect(400, "key-missing", "not-executed");
-    proxy.send(&Req::get("/required")).expect(201, "", "");
+        .assert_problem(400, "key-missing", "not-executed");
+    proxy.send(&Req::get("/required")).assert_unmarked(201);
     // The default is the embedded store in the working directory.
     assert!(config.dir().join("oncegate.db").exists());
     proxy.kill_9();
     let proxy = Proxy::spawn_with(&config, &args);
-    proxy.send(&request).expect(201, "", "replayed");
+    proxy.send(&request).assert_replayed(201);
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -236,7 +236,7 @@ fn store_flag_overrides_the_default() {
             "memory:",
         ],
     );
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     assert!(!config.dir().join("oncegate.db").exists());
 }
 

@@ -22,7 +22,7 @@ fn run_check_doctor_and_keys_use_the_file_in_the_working_directory() {
 
     let proxy = Proxy::spawn_with(&config, &["run"]);
     proxy.wait_ready();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     assert_eq!(upstream.executions("k1"), 1);
 
     // `keys` reads the admin address from the file, so replace port 0 with the bound port.
@@ -107,9 +107,9 @@ fn variables_and_flags_combine_with_a_file_of_routes() {
     let proxy = Proxy::spawn_with(&config, &FREE_PORTS);
     proxy
         .send(&Req::post("/pay").auth("a"))
-        .expect(400, "key-missing", "not-executed");
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
-    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+        .assert_problem(400, "key-missing", "not-executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
+    proxy.send(&Req::pay("k1")).assert_replayed(201);
     assert_eq!(upstream.executions("k1"), 1);
     assert!(!config.dir().join("oncegate.db").exists());
 }
@@ -147,10 +147,10 @@ fn upstream_flag_keeps_the_store_and_scope_of_the_file_in_the_working_directory(
         .store("file:records.db")
         .defaults("scope = ['header:X-Merchant']");
     let pay = |merchant| Req::pay("k1").header("X-Merchant", merchant);
-    config.start().send(&pay("a")).expect(201, "", "executed");
+    config.start().send(&pay("a")).assert_executed(201);
     let proxy = Proxy::spawn_with(&config, &["run", "--upstream", &upstream.url()]);
-    proxy.send(&pay("a")).expect(201, "", "replayed");
-    proxy.send(&pay("b")).expect(201, "", "executed");
+    proxy.send(&pay("a")).assert_replayed(201);
+    proxy.send(&pay("b")).assert_executed(201);
     assert_eq!(upstream.executions("k1"), 2);
 }
 

@@ -35,7 +35,7 @@ fn exits_69_if_unreachable_and_78_if_config_is_invalid() {
 fn embedded_store_is_checked_while_in_use() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).store("file:records.db").start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     let (code, rows) = doctor(&proxy.config.file());
     assert_eq!(code, 0, "{rows:?}");
     for check in ["store file", "store disk", "store sync"] {
@@ -57,7 +57,7 @@ fn embedded_store_is_checked_while_in_use() {
             .any(|name| name.to_string_lossy().contains("doctor")),
         "{names:?}"
     );
-    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("k1")).assert_replayed(201);
 
     let config = Proxy::builder(&upstream).store("file:nowhere/records.db");
     config.write();
@@ -90,8 +90,5 @@ fn unknown_store_format_fails_doctor_and_startup() {
     assert_eq!(std::fs::read_to_string(&file).unwrap(), contents);
 
     std::fs::remove_file(file).unwrap();
-    config
-        .start()
-        .send(&Req::pay("k1"))
-        .expect(201, "", "executed");
+    config.start().send(&Req::pay("k1")).assert_executed(201);
 }

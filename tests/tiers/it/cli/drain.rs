@@ -35,7 +35,7 @@ fn drain_lets_running_requests_finish() {
     );
     wait_listener_closed(&proxy);
     latch.open();
-    running.response().expect(201, "", "executed");
+    running.response().assert_executed(201);
     assert_eq!(proxy.wait_exit(DEADLINE), 0);
     assert_eq!(upstream.executions("k1"), 1);
 }

@@ -345,7 +345,7 @@ fn new_key_after_the_response_timeout_does_not_pass() {
     let mut drill = Drill::start(proxy.address(), 1, &[]);
 
     let first = Req::pay("first").send(&drill.address);
-    first.expect(504, "outcome-unknown", "in-progress");
+    first.assert_problem(504, "outcome-unknown", "in-progress");
     latch.open();
     upstream.wait_executions(1);
 
@@ -373,7 +373,7 @@ fn double_click_passes_with_either_conflict_status() {
         let mut first = Req::pay("k").begin(&drill.address);
         upstream.wait_requests(1);
         let second = second.send(&drill.address);
-        second.expect(status, "in-progress", "in-progress");
+        second.assert_problem(status, "in-progress", "in-progress");
 
         latch.open();
         assert!(first.try_response_to("POST").is_none());
@@ -528,7 +528,7 @@ fn unknown_outcome_is_oncegates_problem_and_an_interrupted_command_does_not_pass
     for status in [504, 409] {
         let response = Req::pay("k").send(&drill.address);
 
-        response.expect(status, "outcome-unknown", "unknown");
+        response.assert_problem(status, "outcome-unknown", "unknown");
         assert_eq!(response.header("Access-Control-Allow-Origin"), Some("*"));
         assert!(!response.has_header("Location") && !response.is_replay());
     }

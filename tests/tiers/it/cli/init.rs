@@ -84,13 +84,9 @@ fn offered_lookup_replays_to_a_refreshed_token_and_lets_a_login_through() {
 
     proxy
         .send(&Req::post("/login").key("login"))
-        .expect(201, "", "");
-    proxy
-        .send(&payment("a").key(UUID))
-        .expect(201, "", "executed");
-    proxy
-        .send(&payment("b").key(UUID))
-        .expect(201, "", "replayed");
+        .assert_unmarked(201);
+    proxy.send(&payment("a").key(UUID)).assert_executed(201);
+    proxy.send(&payment("b").key(UUID)).assert_replayed(201);
     assert_eq!(upstream.executions(UUID), 1);
 }
 
@@ -101,12 +97,10 @@ fn offered_global_keys_refuse_a_refreshed_token() {
         .defaults(&offered("key.uniqueness"))
         .start();
 
-    proxy
-        .send(&payment("a").key(UUID))
-        .expect(201, "", "executed");
+    proxy.send(&payment("a").key(UUID)).assert_executed(201);
     proxy
         .send(&payment("b").key(UUID))
-        .expect(409, "caller-changed", "mismatch");
+        .assert_problem(409, "caller-changed", "mismatch");
     assert_eq!(upstream.executions_total(), 1);
 }
 
@@ -117,19 +111,17 @@ fn offered_route_accepts_only_the_keys_of_the_documented_clients() {
 
     proxy
         .send(&payment("a"))
-        .expect(400, "key-missing", "not-executed");
+        .assert_problem(400, "key-missing", "not-executed");
     for key in ["undefined", "invoice-123", "invoice-2026-12-000123"] {
         let response = proxy.send(&payment("a").key(key));
-        response.expect(400, "key-invalid", "not-executed");
+        response.assert_problem(400, "key-invalid", "not-executed");
         assert!(response.text().contains("[0-9a-fA-F]{8}"), "{key}");
     }
 
     let from_curl = UUID.replace('-', "");
     let from_stripe_node = format!("stripe-node-retry-{UUID}");
     for key in [UUID, &UUID.to_uppercase(), &from_curl, &from_stripe_node] {
-        proxy
-            .send(&payment("a").key(key))
-            .expect(201, "", "executed");
+        proxy.send(&payment("a").key(key)).assert_executed(201);
     }
     assert_eq!(upstream.executions_total(), 4);
 }

@@ -48,7 +48,7 @@ fn explain_and_keys_find_the_record_of_each_source() {
         let proxy = builder(&upstream).start();
         proxy
             .send(&Req::new("POST", target).auth("a").body(body))
-            .expect(201, "", "executed");
+            .assert_executed(201);
         let id = records(&proxy, &[])[0]["id"].as_str().unwrap().to_owned();
         let text = run(
             &proxy.config,

@@ -20,7 +20,7 @@ fn key_lookup_works_after_encryption_key_rotation() {
     let proxy = with(&[OTHER]).start();
     proxy
         .send(&Req::pay("k1"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     let (file, address) = (proxy.config.file(), proxy.admin_address());
     let config = ["--config", file.to_str().unwrap()];
     let connection_args = [&config[..], &["--admin", &address, "--token", ADMIN_TOKEN]].concat();
@@ -79,14 +79,14 @@ fn record_is_found_by_key_and_caller() {
         .start();
     proxy
         .send(&Req::pay("k 1"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     let partner = Req::post("/partners/x")
         .header("X-Partner-Key", "p")
         .header("Authorization", "Bearer a")
         .key("k1");
     proxy
         .send(&partner)
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     let (file, address) = (proxy.config.file(), proxy.admin_address());
     let connection_args = ["--config", file.to_str().unwrap(), "--admin", &address];
     let show = |args: &[&str]| {
@@ -189,7 +189,7 @@ fn admin_address_and_token_are_read_from_the_config() {
     let upstream = Upstream::payments();
     // The port is assigned at startup, so write it to the file afterwards.
     let proxy = Proxy::builder(&upstream).start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     proxy
         .config
         .clone()
@@ -408,13 +408,13 @@ fn short_id_selects_only_an_unresolved_record() {
         .start();
     proxy
         .send(&Req::pay("k1"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     let id = records(&proxy, &[])[0]["id"].as_str().unwrap().to_owned();
     let short = &id[..12];
     // A client cannot redirect the command by sending the ID as a reference.
     proxy
         .send(&Req::pay(short))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
 
     assert!(expect_success(keys(&proxy, &["show", short])).contains(&id));
     expect_failure(
@@ -444,10 +444,10 @@ fn short_id_selects_only_an_unresolved_record() {
         1,
         "0 unresolved records",
     );
-    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("k1")).assert_replayed(201);
     proxy
         .send(&Req::pay(short))
-        .expect(409, "outcome-unknown", "unknown");
+        .assert_problem(409, "outcome-unknown", "unknown");
     assert_eq!(upstream.executions_total(), 2);
 }
 

@@ -11,7 +11,7 @@ fn explain_prints_the_record_id_that_the_proxy_logs() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
     let request = Req::pay("k1").host("api.test").body("{}");
-    proxy.send(&request).expect(201, "", "executed");
+    proxy.send(&request).assert_executed(201);
     let event = proxy.wait_log("the request", |event| event["message"] == "request");
     let logged = event["record_id"].as_str().unwrap().to_owned();
     assert!(logged.len() >= 8, "{event}");

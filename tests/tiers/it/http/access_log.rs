@@ -62,14 +62,14 @@ fn each_request_logs_one_line_with_its_outcome() {
     };
     proxy
         .send(&pay().header("traceparent", TRACEPARENT))
-        .expect(201, "", "executed");
-    proxy.send(&pay()).expect(201, "", "replayed");
+        .assert_executed(201);
+    proxy.send(&pay()).assert_replayed(201);
     proxy
         .send(&pay().body("another"))
-        .expect(422, "key-reused", "mismatch");
+        .assert_problem(422, "key-reused", "mismatch");
     proxy
         .send(&Req::post("/pay").auth("a"))
-        .expect(400, "key-missing", "not-executed");
+        .assert_problem(400, "key-missing", "not-executed");
     proxy.send(&Req::get("/users/42/orders?secret=q"));
     proxy.send(&Req::new("TRACE", "/"));
     let lines = access_lines(&proxy, 6);
@@ -177,10 +177,10 @@ fn warn_level_disables_access_log() {
         proxy.wait_until("the config is reloaded", || loaded_at() != before);
     };
     reload("warn");
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     proxy.send(&Req::get("/"));
     reload("info");
-    proxy.send(&Req::pay("k2")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k2")).assert_executed(201);
     assert_eq!(text(&access_lines(&proxy, 1)[0], "outcome"), "executed");
 }
 
@@ -223,10 +223,10 @@ fn request_or_trace_id_containing_the_key_is_omitted() {
         "a3ce929d0e0e4736",
         &traceparent,
     ] {
-        request(key).expect(201, "", "executed");
+        request(key).assert_executed(201);
     }
     // A short key often appears in a trace ID by chance, so the trace ID is still logged.
-    request("4b").expect(201, "", "executed");
+    request("4b").assert_executed(201);
     let lines = access_lines(&proxy, 7);
     let has_ids = |line: &Value| {
         log_field(line, "request_id").is_some() || log_field(line, "trace_id").is_some()
@@ -254,9 +254,7 @@ fn trace_context_is_forwarded_but_not_replayed() {
             .header("traceparent", TRACEPARENT)
             .header("tracestate", "a=b,c=d")
     };
-    proxy
-        .send(&traced(Req::pay("k1")))
-        .expect(201, "", "executed");
+    proxy.send(&traced(Req::pay("k1"))).assert_executed(201);
     let received = upstream.last_request();
     assert_eq!(
         (
@@ -266,7 +264,7 @@ fn trace_context_is_forwarded_but_not_replayed() {
         (vec![TRACEPARENT], vec!["a=b,c=d"])
     );
     let replay = proxy.send(&traced(Req::pay("k1")));
-    replay.expect(201, "", "replayed");
+    replay.assert_replayed(201);
     assert!(!replay.has_header("traceparent"));
     proxy.send(&traced(Req::get("/status")));
     assert_eq!(

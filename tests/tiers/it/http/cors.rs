@@ -30,7 +30,7 @@ fn preflight_is_always_forwarded() {
     // An OPTIONS request that is not a preflight still needs a key.
     proxy
         .send(&Req::new("OPTIONS", "/pay").auth("a"))
-        .expect(400, "key-missing", "not-executed");
+        .assert_problem(400, "key-missing", "not-executed");
 }
 
 /// Returns the lowercased names in `Access-Control-Expose-Headers`.
@@ -60,7 +60,7 @@ fn idempotency_headers_are_added_to_expose_headers() {
     let request = Req::pay("k1").header("Origin", "https://shop.test");
     for status in ["executed", "replayed", "replayed"] {
         let response = proxy.send(&request);
-        response.expect(201, "", status);
+        response.assert_marked(201, status);
         let mut names = exposed_headers(&response);
         names.sort();
         assert_eq!(
@@ -70,7 +70,7 @@ fn idempotency_headers_are_added_to_expose_headers() {
     }
     // Error responses expose them too.
     let response = proxy.send(&request.clone().body("{}"));
-    response.expect(422, "key-reused", "mismatch");
+    response.assert_problem(422, "key-reused", "mismatch");
     assert!(exposed_headers(&response).contains(&"idempotency-status".to_owned()));
     // Nothing is added if the request has no `Origin`.
     let response = proxy.send(&Req::pay("k1"));
@@ -168,13 +168,10 @@ fn a_replay_names_the_origin_of_the_retry() {
     }));
     let proxy = with_cors(&upstream).start();
     let send = |origin: &str| proxy.send(&Req::pay("k").header("Origin", origin));
-    send(SHOP).expect(201, "", "executed");
+    send(SHOP).assert_executed(201);
+    assert_eq!(grant(send(SHOP).assert_replayed(201)), (vec![SHOP], true));
     assert_eq!(
-        grant(send(SHOP).expect(201, "", "replayed")),
-        (vec![SHOP], true)
-    );
-    assert_eq!(
-        grant(send(OFFICE).expect(201, "", "replayed")),
+        grant(send(OFFICE).assert_replayed(201)),
         (vec![OFFICE], false)
     );
     assert_eq!(grant(&send("https://evil.test")), (vec![SHOP], true));
@@ -188,12 +185,12 @@ fn a_denied_replay_is_readable() {
         .defaults("replay.authorize = \"GET /me\"")
         .start();
     let request = Req::pay("k").header("Origin", SHOP);
-    proxy.send(&request).expect(201, "", "executed");
+    proxy.send(&request).assert_executed(201);
     upstream.set_script(Script::on_request(|exchange| {
         exchange.respond(401, &[], b"")
     }));
     assert_eq!(
-        grant(proxy.send(&request).expect(401, "", "not-executed")),
+        grant(proxy.send(&request).assert_marked(401, "not-executed")),
         (vec![SHOP], false)
     );
 }

@@ -78,7 +78,7 @@ fn chunked_overrides_content_length_in_protected_request() {
          Content-Length: 3\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n0\r\n\r\n\
          GET /smug HTTP/1.1\r\nHost: api.test\r\n\r\n",
     );
-    client.response().expect(201, "", "executed");
+    client.response().assert_executed(201);
     client.expect_closed();
     assert_eq!(upstream.last_request().body.bytes, b"hello");
     assert_eq!(upstream.last_request().headers("content-length"), ["5"]);
@@ -450,7 +450,7 @@ fn continue_is_sent_only_when_the_body_is_needed() {
         "the proxy should send 100 without contacting the upstream"
     );
     client.send(br#"{"amount":1}"#);
-    client.response().expect(201, "", "executed");
+    client.response().assert_executed(201);
     assert!(upstream.last_request().headers("expect").is_empty());
 
     // Requests rejected on their headers get no 100.
@@ -472,7 +472,7 @@ fn continue_is_sent_only_when_the_body_is_needed() {
     }
     // A retry must still send its body, which is part of the fingerprint.
     let mut client = proxy.send_raw(Req::pay("k1").header("Expect", "100-continue").bytes());
-    client.response().expect(201, "", "replayed");
+    client.response().assert_replayed(201);
     let received: Vec<_> = upstream
         .requests()
         .into_iter()
@@ -486,7 +486,7 @@ fn continue_is_sent_only_when_the_body_is_needed() {
          Expect: 100-continue\r\nContent-Length: 2\r\n\r\n{}",
     );
     let response = client.response();
-    response.expect(201, "", "executed");
+    response.assert_executed(201);
     assert!(response.interim.is_empty());
 }
 
@@ -556,7 +556,7 @@ fn malformed_chunks_never_execute() {
     assert_eq!(upstream.executions_total(), 0);
     let upstream_after = Upstream::payments();
     let proxy = Proxy::builder(&upstream_after).start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
 }
 
 #[test]
@@ -575,7 +575,7 @@ fn malformed_streamed_upload_is_400() {
         .head_bytes();
     let mut client = proxy.send_raw([head.as_slice(), b"5\r\nhello\r\nzz\r\n"].concat());
     let response = client.response_to("PUT");
-    response.expect(400, "request-invalid", "");
+    response.assert_unmarked_problem(400, "request-invalid");
     client.expect_closed();
 }
 
@@ -613,8 +613,8 @@ fn pipelined_responses_are_in_order() {
     for index in 0..10 {
         assert_eq!(client.response().text(), format!("/{index}"));
     }
-    client.response().expect(200, "", "executed");
-    client.response().expect(200, "", "replayed");
+    client.response().assert_executed(200);
+    client.response().assert_replayed(200);
 }
 
 #[test]
@@ -687,7 +687,7 @@ fn rejections_and_replays_consume_the_body_or_close() {
     let proxy = Proxy::builder(&upstream).start();
     proxy
         .send(&Req::pay("k1").body(vec![b'x'; 200_000]))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     let smuggled = b"GET /smug HTTP/1.1\r\nHost: api.test\r\n\r\n";
     let body: Vec<u8> = smuggled.iter().copied().cycle().take(200_000).collect();
     let requests = [
@@ -775,7 +775,7 @@ fn h2_and_http_1_share_keys() {
     let mut h2 = H2Client::connect(proxy.address());
     let first = h2.send(H2Client::pay("k1"), br#"{"amount":1}"#);
     assert_eq!(first.header("idempotency-status"), Some("executed"));
-    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("k1")).assert_replayed(201);
     let mismatch = h2.send(H2Client::pay("k1"), b"{}");
     assert_eq!(
         (mismatch.status.as_u16(), mismatch.problem_type().as_str()),
@@ -805,7 +805,7 @@ fn proxy_survives_h2_rapid_reset() {
             }
         }
     }
-    proxy.send(&Req::pay("after")).expect(201, "", "executed");
+    proxy.send(&Req::pay("after")).assert_executed(201);
     for index in 0..250 {
         assert!(upstream.executions(&format!("k{index}")) <= 1);
     }
@@ -869,7 +869,7 @@ fn http_1_0_clients_are_protected_and_their_connection_closes() {
     for status in ["executed", "replayed"] {
         let mut client = proxy.send_raw(request);
         let response = client.response();
-        response.expect(201, "", status);
+        response.assert_marked(201, status);
         assert_eq!(response.text(), "paid");
         assert!(
             !response.has_header("transfer-encoding"),
@@ -880,7 +880,7 @@ fn http_1_0_clients_are_protected_and_their_connection_closes() {
     // Retry over HTTP/1.1, then send an unprotected HTTP/1.0 request.
     proxy
         .send(&Req::new("POST", "/pay").auth("a").key("k1").body("{}"))
-        .expect(201, "", "replayed");
+        .assert_replayed(201);
     let mut client = proxy.send_raw("GET / HTTP/1.0\r\n\r\n");
     let response = client.response();
     assert_eq!(
@@ -942,7 +942,7 @@ fn proxy_survives_mutated_requests() {
         response_count
     });
     assert!(responses.iter().sum::<usize>() > 100, "{responses:?}");
-    proxy.send(&Req::pay("after")).expect(201, "", "executed");
+    proxy.send(&Req::pay("after")).assert_executed(201);
     for request in upstream.requests() {
         assert_eq!(request.headers("host").len(), 1, "{request:?}");
         assert!(

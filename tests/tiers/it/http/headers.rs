@@ -145,7 +145,7 @@ fn folded_response_header_is_unfolded() {
         (Req::pay("k"), "replayed"),
     ] {
         let response = proxy.send(&request);
-        assert_eq!(response.expect(201, "", status).text(), "ok");
+        assert_eq!(response.assert_marked(201, status).text(), "ok");
         assert_eq!(
             (response.header("x-a"), response.header("x-b")),
             (Some("1 2 Content-Length: 9"), Some("3"))
@@ -286,7 +286,7 @@ fn key_and_scope_headers_of_any_route_are_removed_from_trailers() {
          Transfer-Encoding: chunked\r\n\r\n2\r\n{}\r\n0\r\nX-Partner-Key: victim\r\nx_order: 1\r\n\
          X-Sum: 1\r\n\r\n",
     );
-    client.response().expect(201, "", "");
+    client.response().assert_unmarked(201);
     let trailers = upstream.last_request().body.trailers;
     assert_eq!(
         pairs(&trailers)
@@ -313,7 +313,7 @@ fn request_trailers_never_become_headers_key_or_caller() {
         "Idempotency-Key: k1\r\nAuthorization: Bearer a\r\nX-Forwarded-For: 6.6.6.6\r\n\
          X-Sum: 1\r\n",
     ));
-    client.response().expect(201, "", "");
+    client.response().assert_unmarked(201);
     let received = upstream.last_request();
     assert!(
         received.headers("idempotency-key").is_empty()
@@ -342,7 +342,7 @@ fn request_trailers_never_become_headers_key_or_caller() {
         "POST /pay HTTP/1.1\r\nHost: api.test\r\nAuthorization: Bearer a\r\nIdempotency-Key: k2\r\n\
          Trailer: X-Sum\r\nTransfer-Encoding: chunked\r\n\r\n2\r\n{}\r\n0\r\nX-Sum: 1\r\n\r\n",
     );
-    client.response().expect(201, "", "executed");
+    client.response().assert_executed(201);
     let received = upstream.last_request();
     assert!(received.body.trailers.is_empty() && received.headers("transfer-encoding").is_empty());
     assert_eq!(received.headers("content-length"), ["2"]);
@@ -623,12 +623,8 @@ fn bodyless_responses_keep_the_connection_usable() {
         exchange.respond(200, &[], b"final");
     }));
     assert_eq!(client.expect_usable(&Req::get("/")).text(), "final");
-    client
-        .expect_usable(&Req::pay("k1"))
-        .expect(200, "", "executed");
-    client
-        .expect_usable(&Req::pay("k1"))
-        .expect(200, "", "replayed");
+    client.expect_usable(&Req::pay("k1")).assert_executed(200);
+    client.expect_usable(&Req::pay("k1")).assert_replayed(200);
 }
 
 #[test]

@@ -33,7 +33,7 @@ fn key_headers_are_withheld_on_enforcing_routes() {
         ("POST", "/shadow", "", true),
         ("POST", "/off", "", true),
     ] {
-        send(method, path).expect(201, "", status);
+        send(method, path).assert_marked(201, status);
         let received = upstream.last_request();
         assert_eq!(
             KEY_HEADERS.map(|name| received.header(name).is_some()),
@@ -41,7 +41,7 @@ fn key_headers_are_withheld_on_enforcing_routes() {
             "{path}"
         );
     }
-    send("POST", "/pay").expect(201, "", "replayed");
+    send("POST", "/pay").assert_replayed(201);
     assert_eq!(upstream.executions("/pay"), 1);
 }
 

@@ -20,10 +20,10 @@ fn oversized_body_is_413_and_claims_nothing() {
         .start();
     proxy
         .send(&Req::pay("fits").body(vec![b'x'; 1024]))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     proxy
         .send(&Req::pay("fits chunked").body(vec![b'x'; 1024]).chunked())
-        .expect(201, "", "executed");
+        .assert_executed(201);
     for request in [
         Req::pay("k1").body(vec![b'x'; 1025]),
         Req::pay("k1").body(vec![b'x'; 1025]).chunked(),
@@ -31,13 +31,13 @@ fn oversized_body_is_413_and_claims_nothing() {
     ] {
         proxy
             .send(&request)
-            .expect(413, "request-too-large", "not-executed");
+            .assert_problem(413, "request-too-large", "not-executed");
     }
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     // Unprotected bodies have no limit.
     proxy
         .send(&Req::post("/pay").body(vec![b'x'; 300_000]))
-        .expect(201, "", "");
+        .assert_unmarked(201);
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -46,14 +46,14 @@ fn default_body_limit_is_32_mib_and_the_413_names_it() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
     let upload = Req::pay("k1").body(vec![b'x'; 3 << 20]);
-    proxy.send(&upload).expect(201, "", "executed");
-    proxy.send(&upload).expect(201, "", "replayed");
+    proxy.send(&upload).assert_executed(201);
+    proxy.send(&upload).assert_replayed(201);
     let oversized = Req::pay("k2")
         .header("Content-Length", "33554433")
         .header("Expect", "100-continue");
     let response = proxy.send_raw(oversized.head_bytes()).response();
     let detail = response
-        .expect(413, "request-too-large", "not-executed")
+        .assert_problem(413, "request-too-large", "not-executed")
         .json()["detail"]
         .to_string();
     assert!(
@@ -74,9 +74,9 @@ fn slow_upload_is_408_and_claims_nothing() {
     let mut client = proxy.send_raw(&bytes[..bytes.len() - 1]);
     client
         .response()
-        .expect(408, "request-timeout", "not-executed");
+        .assert_problem(408, "request-timeout", "not-executed");
     client.expect_closed();
-    proxy.send(&request).expect(201, "", "executed");
+    proxy.send(&request).assert_executed(201);
     assert_eq!(upstream.requests().len(), 1);
 }
 
@@ -155,7 +155,7 @@ fn oversized_headers_are_431() {
     assert!([414, 431].contains(&status), "{status}");
     proxy
         .send(&Req::pay("k1").header("X-Fits", &"x".repeat(12_000)))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     // In HTTP/2, the limit applies to the header list size.
     let mut h2 = H2Client::connect(proxy.address());
     let response = h2.try_send(
@@ -197,12 +197,12 @@ fn running_requests_without_a_body_count_against_body_memory() {
     upstream.wait_requests(34);
     proxy
         .send(&request(34))
-        .expect(503, "overloaded", "not-executed");
+        .assert_problem(503, "overloaded", "not-executed");
     latch.open();
     for mut client in running {
-        client.response().expect(201, "", "executed");
+        client.response().assert_executed(201);
     }
-    proxy.send(&request(34)).expect(201, "", "executed");
+    proxy.send(&request(34)).assert_executed(201);
     assert_eq!(upstream.executions_total(), 35);
 }
 
@@ -218,20 +218,20 @@ fn exhausted_body_memory_is_503() {
     let mut first = request("k1").begin(proxy.address());
     upstream.wait_requests(1);
     let rejected = proxy.send(&request("k2"));
-    rejected.expect(503, "overloaded", "not-executed");
+    rejected.assert_problem(503, "overloaded", "not-executed");
     assert!(rejected.has_header("retry-after"));
     // Chunked bodies count too.
     proxy
         .send(&request("k3").chunked())
-        .expect(503, "overloaded", "not-executed");
+        .assert_problem(503, "overloaded", "not-executed");
     // Unprotected bodies are streamed and do not count.
     let mut unprotected = Req::post("/pay")
         .body(vec![b'x'; 800_000])
         .begin(proxy.address());
     upstream.wait_requests(2);
     latch.open();
-    unprotected.response().expect(201, "", "");
-    first.response().expect(201, "", "executed");
+    unprotected.response().assert_unmarked(201);
+    first.response().assert_executed(201);
     proxy.wait_until("body memory is released", || {
         proxy.send(&request("k2")).status == 201
     });
@@ -252,7 +252,7 @@ fn queued_request_proceeds_once_an_upstream_connection_is_free() {
     assert_eq!(upstream.requests().len(), 1);
     latch.open();
     for client in [&mut running, &mut queued] {
-        client.response().expect(201, "", "executed");
+        client.response().assert_executed(201);
     }
 }
 
@@ -269,13 +269,13 @@ fn request_is_rejected_if_no_upstream_connection_becomes_free() {
     upstream.wait_requests(2);
     proxy
         .send(&Req::pay("k1"))
-        .expect(503, "overloaded", "not-executed");
+        .assert_problem(503, "overloaded", "not-executed");
     latch.open();
     for client in &mut running {
-        client.response().expect(201, "", "executed");
+        client.response().assert_executed(201);
     }
     // The claim was released.
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -363,7 +363,7 @@ fn execution_counts_toward_limit_after_disconnect_timeout_and_reload() {
     latch.wait_for_waiters(2);
     client.reset();
     late.response()
-        .expect(504, "outcome-unknown", "in-progress");
+        .assert_problem(504, "outcome-unknown", "in-progress");
     // Both executions started before the limit was configured.
     proxy
         .config
@@ -375,15 +375,15 @@ fn execution_counts_toward_limit_after_disconnect_timeout_and_reload() {
     proxy.wait_event("reloaded");
     proxy
         .send(&Req::pay("beyond"))
-        .expect(503, "overloaded", "not-executed");
+        .assert_problem(503, "overloaded", "not-executed");
     latch.open();
     proxy
         .send_until_not(&Req::pay("left"), "in-progress")
-        .expect(201, "", "replayed");
+        .assert_replayed(201);
     proxy
         .send_until_not(&Req::pay("late"), "in-progress")
-        .expect(201, "", "replayed");
-    proxy.send(&Req::pay("beyond")).expect(201, "", "executed");
+        .assert_replayed(201);
+    proxy.send(&Req::pay("beyond")).assert_executed(201);
     assert_eq!(upstream.executions("beyond"), 1);
 }
 
@@ -400,7 +400,7 @@ fn takeover_over_execution_limit_leaves_record_unchanged() {
         .start();
     proxy
         .send(&Req::pay("lost"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     let script_latch = latch.clone();
     upstream.set_script(Script::on_request(move |exchange| {
         script_latch.wait();
@@ -410,14 +410,14 @@ fn takeover_over_execution_limit_leaves_record_unchanged() {
     latch.wait_for_waiters(1);
     proxy
         .send(&Req::pay("lost"))
-        .expect(503, "overloaded", "not-executed");
+        .assert_problem(503, "overloaded", "not-executed");
     // The record and its fingerprint are still stored.
     proxy
         .send(&Req::pay("lost").body("other"))
-        .expect(422, "key-reused", "mismatch");
+        .assert_problem(422, "key-reused", "mismatch");
     latch.open();
-    running.response().expect(201, "", "executed");
-    proxy.send(&Req::pay("lost")).expect(201, "", "executed");
+    running.response().assert_executed(201);
+    proxy.send(&Req::pay("lost")).assert_executed(201);
     assert_eq!(upstream.executions("lost"), 2);
 }
 
@@ -457,14 +457,14 @@ fn recorded_stream_counts_towards_max_executions_until_it_ends() {
     disconnecting.read_until(b"hello");
     proxy
         .send(&Req::pay("beyond"))
-        .expect(503, "overloaded", "not-executed");
+        .assert_problem(503, "overloaded", "not-executed");
     disconnecting.reset();
     proxy.wait_until("the disconnect is logged", || {
         proxy.log_count("\"bytes\":5,") == 1
     });
     proxy
         .send(&Req::pay("beyond"))
-        .expect(503, "overloaded", "not-executed");
+        .assert_problem(503, "overloaded", "not-executed");
     latch.open();
     connected.read_until(b"0\r\n\r\n");
     assert_eq!(
@@ -486,7 +486,7 @@ fn forged_tokens_do_not_use_the_new_key_limit_of_their_subject() {
         let token = jwt(r#"{"sub":"alice"}"#, signature);
         proxy
             .send(&Req::pay(signature).auth(&token))
-            .expect(201, "", "executed");
+            .assert_executed(201);
     }
     assert_eq!(upstream.executions_total(), 3);
 }

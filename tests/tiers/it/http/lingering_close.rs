@@ -161,7 +161,7 @@ fn shutdown_does_not_wait_for_lingering_upload() {
     client.send(&vec![b'x'; 1 << 20]);
     client
         .response()
-        .expect(413, "request-too-large", "not-executed");
+        .assert_problem(413, "request-too-large", "not-executed");
     let sending = in_background(move || {
         while client.send(b"x") {
             std::thread::sleep(Duration::from_millis(100));

@@ -535,9 +535,9 @@ fn client_that_closes_before_its_response_is_marked() {
         assert_eq!(line["client_closed"], true, "{ending}");
         assert_eq!(line["outcome"], "executed");
         if let Some(mut client) = reader {
-            client.response().expect(201, "", "executed");
+            client.response().assert_executed(201);
         }
-        proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+        proxy.send(&Req::pay("k1")).assert_replayed(201);
         assert_eq!(upstream.executions("k1"), 1);
     }
 }

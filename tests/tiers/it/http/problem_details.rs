@@ -111,9 +111,7 @@ fn every_rejection_is_a_problem_document() {
         &[],
     );
 
-    proxy
-        .send(&post("/pay", "canary"))
-        .expect(201, "", "executed");
+    proxy.send(&post("/pay", "canary")).assert_executed(201);
     assert_problem(
         &proxy.send(&post("/pay?", "canary")),
         "key-reused",
@@ -128,7 +126,7 @@ fn every_rejection_is_a_problem_document() {
         &["record_id"],
     );
     latch.open();
-    slow.response().expect(201, "", "executed");
+    slow.response().assert_executed(201);
 
     assert_problem(
         &proxy.send(&post("/lost", "canary-lost")),
@@ -144,7 +142,7 @@ fn every_rejection_is_a_problem_document() {
 
     proxy
         .send(&post("/large", "canary-large"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     let not_stored = assert_problem(
         &proxy.send(&post("/large", "canary-large")),
         "response-not-stored",
@@ -176,10 +174,10 @@ fn admin_problems_have_the_error_member() {
 fn key_reuse_warns_that_the_first_request_may_have_run() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
-    proxy.send(&Req::pay("k")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k")).assert_executed(201);
     let text = proxy
         .send(&Req::pay("k").body("other"))
-        .expect(422, "key-reused", "mismatch")
+        .assert_problem(422, "key-reused", "mismatch")
         .text();
     assert!(text.contains("may have been executed"), "{text}");
 
@@ -193,7 +191,7 @@ fn a_space_in_a_key_is_reported_as_a_space() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
     let response = proxy.send(&Req::post("/pay").auth("a").header("Idempotency-Key", "a b"));
-    response.expect(400, "key-invalid", "not-executed");
+    response.assert_problem(400, "key-invalid", "not-executed");
     let explain = run_cli_in(
         proxy.config.dir(),
         &["explain", "POST", "/pay", "-H", "Idempotency-Key: a b"],
@@ -297,10 +295,12 @@ fn retry_with_a_refreshed_token_is_told_nothing_about_settings() {
         .start();
 
     let first = proxy.send(&Req::pay("k").auth("old"));
-    first.expect(201, "", "executed");
+    first.assert_executed(201);
     let retry = proxy.send(&Req::pay("k").auth("refreshed"));
 
-    let document = retry.expect(409, "caller-changed", "mismatch").json();
+    let document = retry
+        .assert_problem(409, "caller-changed", "mismatch")
+        .json();
     let detail = document["detail"].as_str().unwrap();
     assert!(detail.split(". ").count() <= 3, "{detail}");
     assert!(!detail.contains('`'), "{detail}");
@@ -313,10 +313,10 @@ fn retry_to_another_port_is_told_that_the_host_is_compared() {
     let proxy = Proxy::builder(&upstream).start();
     let send_to = |host| proxy.send(&Req::pay("k").host(host));
 
-    send_to("127.0.0.1:8080").expect(201, "", "executed");
+    send_to("127.0.0.1:8080").assert_executed(201);
     let retry = send_to("127.0.0.1:8081");
 
-    let text = retry.expect(422, "key-reused", "mismatch").text();
+    let text = retry.assert_problem(422, "key-reused", "mismatch").text();
     assert!(text.contains("method, host, path, query or body"), "{text}");
     assert_eq!(upstream.executions("k"), 1);
 }

@@ -56,15 +56,15 @@ fn unlisted_method_does_not_match() {
         .start();
     proxy
         .send(&Req::new("PUT", "/x").auth("a").body("x"))
-        .expect(400, "key-missing", "not-executed");
+        .assert_problem(400, "key-missing", "not-executed");
     // Other methods fall back to `[defaults]`.
-    proxy.send(&Req::post("/x").auth("a")).expect(201, "", "");
+    proxy.send(&Req::post("/x").auth("a")).assert_unmarked(201);
     proxy
         .send(&Req::post("/x").auth("a").key("k1"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     proxy
         .send(&Req::new("DELETE", "/x").auth("a").key("k2"))
-        .expect(201, "", "");
+        .assert_unmarked(201);
 }
 
 #[test]
@@ -76,10 +76,10 @@ fn first_of_equally_specific_routes_wins() {
         .start();
     proxy
         .send(&Req::post("/1/x").auth("a").key("k1"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     proxy
         .send(&Req::post("/2/x").auth("a").key("k1"))
-        .expect(409, "key-reused", "mismatch");
+        .assert_problem(409, "key-reused", "mismatch");
 }
 
 #[test]
@@ -91,13 +91,13 @@ fn route_overrides_individual_defaults() {
         .start();
     proxy
         .send(&Req::post("/r").auth("a").key("k1"))
-        .expect(400, "key-missing", "not-executed");
+        .assert_problem(400, "key-missing", "not-executed");
     proxy
         .send(&Req::post("/r").auth("a").header("X-Key", "12345"))
-        .expect(400, "key-invalid", "not-executed");
+        .assert_problem(400, "key-invalid", "not-executed");
     proxy
         .send(&Req::post("/r").auth("a").header("X-Key", "1234"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
 }
 
 #[test]
@@ -109,10 +109,10 @@ fn keys_are_shared_across_routes() {
         .start();
     proxy
         .send(&Req::post("/a").auth("a").key("k1"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     proxy
         .send(&Req::post("/b").auth("a").key("k1"))
-        .expect(422, "key-reused", "mismatch");
+        .assert_problem(422, "key-reused", "mismatch");
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -137,14 +137,11 @@ fn parameter_with_a_suffix_selects_its_route_and_fills_a_probe() {
         .start();
     proxy
         .send(&Req::post("/issues/42"))
-        .expect(400, "key-missing", "not-executed");
+        .assert_problem(400, "key-missing", "not-executed");
     let request = Req::post("/issues/42.json").auth("a").key("k");
     proxy
         .send(&request)
-        .expect(502, "outcome-unknown", "unknown");
-    assert_eq!(
-        proxy.send(&request).expect(200, "", "replayed").text(),
-        "found"
-    );
+        .assert_problem(502, "outcome-unknown", "unknown");
+    assert_eq!(proxy.send(&request).assert_replayed(200).text(), "found");
     assert_eq!(upstream.executions_total(), 1);
 }

@@ -207,7 +207,7 @@ fn upgrade_is_removed_from_protected_request() {
     let request = Req::pay("k1")
         .header("Connection", "Upgrade")
         .header("Upgrade", "websocket");
-    proxy.send(&request).expect(201, "", "executed");
+    proxy.send(&request).assert_executed(201);
     let received = upstream.last_request();
     assert!(received.headers("upgrade").is_empty());
     assert!(
@@ -355,18 +355,18 @@ fn unix_sockets_on_both_sides() {
         )
         .start();
     assert_eq!(proxy.address(), &Address::Unix(listen.clone()));
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
-    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
+    proxy.send(&Req::pay("k1")).assert_replayed(201);
     assert_eq!(upstream.executions("k1"), 1);
     // A stale socket file is replaced, but one that is in use is not.
     let config = proxy.config.clone();
     let mut proxy = proxy;
     proxy.kill_9();
     let proxy = config.start();
-    proxy.send(&Req::get("/")).expect(201, "", "");
+    proxy.send(&Req::get("/")).assert_unmarked(201);
     let (code, log) = config.start_expecting_exit();
     assert_eq!(code, 71, "{log}");
-    proxy.send(&Req::get("/")).expect(201, "", "");
+    proxy.send(&Req::get("/")).assert_unmarked(201);
 }
 
 #[test]

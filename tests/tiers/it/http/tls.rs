@@ -30,10 +30,10 @@ fn http_1_and_h2_are_served_and_forwarded_as_https() {
         let key = format!("k{index}");
         connection
             .expect_usable(&Req::pay(&key))
-            .expect(201, "", "executed");
+            .assert_executed(201);
         connection
             .expect_usable(&Req::pay(&key))
-            .expect(201, "", "replayed");
+            .assert_replayed(201);
         let received = upstream.last_request();
         assert_eq!(received.header("x-forwarded-proto"), Some("https"));
         assert!(
@@ -67,7 +67,7 @@ fn http_1_and_h2_are_served_and_forwarded_as_https() {
     let with_port = Req::pay("k1").host(&format!("{HOST}:443"));
     client
         .send(proxy.address(), &with_port)
-        .expect(201, "", "replayed");
+        .assert_replayed(201);
     assert_eq!(upstream.executions_total(), 4);
 }
 
@@ -80,11 +80,11 @@ fn tls_1_2_and_1_3_work_and_unknown_alpn_is_rejected() {
         let client = TlsClient::with_version(&ca, version);
         client
             .send(proxy.address(), &Req::get("/"))
-            .expect(201, "", "");
+            .assert_unmarked(201);
         // This connection may resume the session.
         client
             .send(proxy.address(), &Req::get("/"))
-            .expect(201, "", "");
+            .assert_unmarked(201);
     }
     assert!(
         !TlsClient::trusting(&ca)
@@ -110,7 +110,7 @@ fn stalled_handshakes_and_plaintext_do_not_block_other_clients() {
     }
     TlsClient::trusting(&ca)
         .send(proxy.address(), &Req::pay("k1"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     let mut plain = proxy.send_raw(Req::pay("k2").bytes());
     let response = plain.response();
     assert_eq!(response.status, 400);
@@ -122,7 +122,7 @@ fn stalled_handshakes_and_plaintext_do_not_block_other_clients() {
     proxy.send_raw(b"\x16\x03\x01\x00\x05hello").read_to_end();
     TlsClient::trusting(&ca)
         .send(proxy.address(), &Req::pay("k1"))
-        .expect(201, "", "replayed");
+        .assert_replayed(201);
     assert_eq!(upstream.executions_total(), 1);
 }
 
@@ -167,8 +167,8 @@ fn disconnect_is_detected_and_half_close_gets_a_response() {
     without_notify.half_close();
     upstream.wait_requests(3);
     latch.open();
-    with_notify.response().expect(201, "", "");
-    without_notify.response().expect(201, "", "");
+    with_notify.response().assert_unmarked(201);
+    without_notify.response().assert_unmarked(201);
 }
 
 #[test]
@@ -180,17 +180,17 @@ fn reload_enables_tls_for_new_connections() {
     let mut connection = proxy.connect();
     connection
         .expect_usable(&Req::pay("k1"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     let client = TlsClient::trusting(&ca);
     std::fs::write(proxy.config.file(), tls.toml()).unwrap();
     proxy.sighup();
     proxy.wait_event("reloaded");
     client
         .send(proxy.address(), &Req::pay("k1"))
-        .expect(201, "", "replayed");
+        .assert_replayed(201);
     connection
         .expect_usable(&Req::pay("k1"))
-        .expect(201, "", "replayed");
+        .assert_replayed(201);
 }
 
 #[test]
@@ -383,7 +383,7 @@ fn client_certificate_identifies_caller_across_renewals() {
     let spoofed = Req::pay("k1").header("Client-Cert", "spiffe://test/a");
     without
         .send(proxy.address(), &spoofed)
-        .expect(400, "caller-unknown", "not-executed");
+        .assert_problem(400, "caller-unknown", "not-executed");
     assert_eq!(upstream.executions("k1"), 4);
 }
 
@@ -427,7 +427,7 @@ fn shutdown_does_not_wait_for_handshakes() {
     let mut connection = TlsClient::trusting(&ca).connect(proxy.address());
     connection
         .expect_usable(&Req::pay("k1"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     proxy.sigterm();
     assert_eq!(proxy.wait_exit(DEADLINE), 0);
     connection.expect_closed();

@@ -14,11 +14,11 @@ fn problem_has_the_id_of_the_existing_record() {
     let proxy = Proxy::builder(&upstream).start();
     proxy
         .send(&Req::pay("k1").header("X-Tenant-Id", "A"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     let other = Req::pay("k1").header("X-Tenant-Id", "B");
     let problem = proxy
         .send(&other)
-        .expect(409, "caller-changed", "mismatch")
+        .assert_problem(409, "caller-changed", "mismatch")
         .json();
     assert_eq!(
         problem["record_id"],
@@ -52,7 +52,7 @@ fn common_headers_are_compared() {
         .header("Connection", "Stripe-Account");
     proxy
         .send(&hidden)
-        .expect(400, "request-invalid", "not-executed");
+        .assert_problem(400, "request-invalid", "not-executed");
     assert_eq!(upstream.executions_total(), 5);
 }
 
@@ -76,16 +76,14 @@ fn tenant_on_another_forwarded_host_gets_no_replay() {
         ] {
             let with = |value| Req::pay(name).header("X-User", "1").header(name, value);
 
-            proxy.send(&with(first)).expect(201, "", "executed");
+            proxy.send(&with(first)).assert_executed(201);
             proxy
                 .send(&with(other))
-                .expect(409, "caller-changed", "mismatch");
-            proxy.send(&with(first).header("Connection", name)).expect(
-                400,
-                "request-invalid",
-                "not-executed",
-            );
-            proxy.send(&with(retry)).expect(201, "", "replayed");
+                .assert_problem(409, "caller-changed", "mismatch");
+            proxy
+                .send(&with(first).header("Connection", name))
+                .assert_problem(400, "request-invalid", "not-executed");
+            proxy.send(&with(retry)).assert_replayed(201);
         }
         assert_eq!(upstream.executions_total(), 2);
     }
@@ -113,7 +111,7 @@ fn retry_with_a_missing_or_new_signature_gets_no_replay() {
                     .key("event")
                     .header("X-Signature", signature),
             )
-            .expect(201, "", status);
+            .assert_marked(201, status);
     }
     assert_eq!(upstream.executions("event"), 1);
 }
@@ -139,10 +137,10 @@ fn order_and_per_request_headers_are_ignored() {
     };
     proxy
         .send(&attempt("k").header("X-Org", "o").header("X-Team", "t"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     proxy
         .send(&attempt("\"k\"").header("X-Team", "t").header("X-Org", "o"))
-        .expect(201, "", "replayed");
+        .assert_replayed(201);
     assert_eq!(upstream.executions_total(), 1);
 }
 
@@ -160,10 +158,10 @@ fn settings_override_the_rule() {
     ] {
         proxy
             .send(&Req::pay(key).header(name, "A"))
-            .expect(201, "", "executed");
+            .assert_executed(201);
         proxy
             .send(&Req::pay(key).header(name, "B"))
-            .expect(201, "", second);
+            .assert_marked(201, second);
     }
     assert_eq!(
         ["k1", "k2", "k3"].map(|key| upstream.executions(key)),
@@ -181,9 +179,9 @@ fn other_tenant_cannot_wait_for_the_response() {
     upstream.wait_requests(1);
     proxy
         .send(&Req::pay("k1").header("Stripe-Account", "B"))
-        .expect(409, "caller-changed", "mismatch");
+        .assert_problem(409, "caller-changed", "mismatch");
     latch.open();
-    first.response().expect(201, "", "executed");
+    first.response().assert_executed(201);
     assert_eq!(upstream.executions_total(), 1);
 }
 
@@ -201,7 +199,7 @@ fn probe_asks_about_the_same_tenant() {
     let request = Req::pay("k1").header("Stripe-Account", "A");
     proxy
         .send(&request)
-        .expect(502, "outcome-unknown", "unknown");
-    proxy.send(&request).expect(200, "", "replayed");
+        .assert_problem(502, "outcome-unknown", "unknown");
+    proxy.send(&request).assert_replayed(200);
     assert_eq!(upstream.executions("k1"), 1);
 }

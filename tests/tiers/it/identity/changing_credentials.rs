@@ -20,11 +20,11 @@ fn assert_stable_caller(
             let credential = template.replace("USER", user).replace("ATTEMPT", attempt);
             proxy.send(&authenticate(Req::post("/pay").key(&key), &credential))
         };
-        send("7", "1").expect(201, "", "executed");
-        send("7", "2").expect(409, "caller-changed", "mismatch");
-        send("7", "1").expect(201, "", "replayed");
+        send("7", "1").assert_executed(201);
+        send("7", "2").assert_problem(409, "caller-changed", "mismatch");
+        send("7", "1").assert_replayed(201);
         assert_eq!(upstream.executions(&key), 1);
-        send("8", "1").expect(201, "", "executed");
+        send("8", "1").assert_executed(201);
         assert_eq!(upstream.executions(&key), 2);
     }
 }
@@ -74,10 +74,10 @@ fn jwt_without_known_claim_is_not_executed_again() {
     let proxy = Proxy::builder(&upstream).start();
     proxy
         .send(&Req::pay("k1").auth(&jwt(r#"{"x":"a","y":1}"#, "c2ln")))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     proxy
         .send(&Req::pay("k1").auth(&jwt(r#"{"x":"a","y":2}"#, "c2ln")))
-        .expect(409, "caller-changed", "mismatch");
+        .assert_problem(409, "caller-changed", "mismatch");
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -136,16 +136,18 @@ fn global_key_belongs_to_its_first_credential() {
         .defaults(scope)
         .defaults("anonymous = \"share\"")
         .start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     let anonymous = Req::post("/pay").key("k1");
     for other in [
         Req::pay("k1").auth("refreshed"),
         anonymous.clone().header("Cookie", "sid=2"),
         anonymous,
     ] {
-        proxy.send(&other).expect(409, "caller-changed", "mismatch");
+        proxy
+            .send(&other)
+            .assert_problem(409, "caller-changed", "mismatch");
     }
-    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("k1")).assert_replayed(201);
     assert_eq!(upstream.executions_total(), 1);
     let shown = show_record(&proxy, &[]);
     assert!(shown.stdout.contains("completed"), "{shown:?}");
@@ -159,9 +161,7 @@ fn global_keys_keep_limits_per_caller() {
         .set("limits", "new_keys_per_caller = 1")
         .start();
     for name in ["a", "b", "c", "d", "e", "f"] {
-        proxy
-            .send(&Req::pay(name).auth(name))
-            .expect(201, "", "executed");
+        proxy.send(&Req::pay(name).auth(name)).assert_executed(201);
     }
 }
 
@@ -176,12 +176,12 @@ fn negotiate_callers_share_their_keys() {
                 .header("Authorization", credential),
         )
     };
-    send("k1", "Negotiate YIIA").expect(201, "", "executed");
+    send("k1", "Negotiate YIIA").assert_executed(201);
     for credential in ["Negotiate YIIB", "negotiate  YIIC==", "Kerberos YIID"] {
-        send("k1", credential).expect(409, "caller-changed", "mismatch");
+        send("k1", credential).assert_problem(409, "caller-changed", "mismatch");
     }
-    send("k1", "Negotiate YIIA").expect(201, "", "replayed");
-    send("k2", "Negotiate YIIB").expect(201, "", "executed");
+    send("k1", "Negotiate YIIA").assert_replayed(201);
+    send("k2", "Negotiate YIIB").assert_executed(201);
     assert_eq!(
         (
             upstream.executions("k1"),

@@ -59,7 +59,7 @@ fn only_a_certificate_with_the_same_names_gets_the_replay() {
 
         TlsClient::with_client_cert(&ca, issuer, "client")
             .send(proxy.address(), &Req::post("/pay").key("k1"))
-            .expect(status, problem, idempotency_status);
+            .assert_summary(status, problem, idempotency_status);
     }
     assert_eq!(upstream.executions_total(), 2);
 }

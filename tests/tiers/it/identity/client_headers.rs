@@ -44,12 +44,12 @@ fn lookup_carries_them_and_its_answer_is_not_reused_for_others() {
     let proxy = forward_auth_proxy(&upstream, JSON_ID).start();
     let request = from_browser(Req::post("/pay").key("k1").header("Cookie", "session=1"));
 
-    proxy.send(&request).expect(201, "", "executed");
+    proxy.send(&request).assert_executed(201);
     for (name, _) in BROWSER {
         let stolen = request.clone().without(name).header(name, "other");
-        proxy.send(&stolen).expect(401, "", "not-executed");
+        proxy.send(&stolen).assert_marked(401, "not-executed");
     }
-    proxy.send(&request).expect(201, "", "replayed");
+    proxy.send(&request).assert_replayed(201);
 
     assert_eq!(upstream.executions_total(), 1);
 }
@@ -62,8 +62,8 @@ fn authorization_of_a_replay_carries_them() {
         .start();
     let request = from_browser(Req::pay("k1"));
 
-    proxy.send(&request).expect(201, "", "executed");
-    proxy.send(&request).expect(201, "", "replayed");
+    proxy.send(&request).assert_executed(201);
+    proxy.send(&request).assert_replayed(201);
 
     assert_eq!(upstream.executions_total(), 1);
 }
@@ -76,8 +76,8 @@ fn probe_carries_them() {
 
     proxy
         .send(&request)
-        .expect(502, "outcome-unknown", "unknown");
-    proxy.send(&request).expect(200, "", "replayed");
+        .assert_problem(502, "outcome-unknown", "unknown");
+    proxy.send(&request).assert_replayed(200);
 
     assert_eq!(
         (probe_count(&upstream), upstream.executions_total()),
@@ -93,7 +93,7 @@ fn they_are_no_credential_even_if_a_setting_lists_them() {
 
         proxy
             .send(&from_browser(Req::post("/pay").key("k1")))
-            .expect(400, "caller-unknown", "not-executed");
+            .assert_problem(400, "caller-unknown", "not-executed");
 
         assert_eq!(upstream.requests().len(), 1);
     }
@@ -109,7 +109,7 @@ fn retry_may_change_all_but_the_origin() {
     let in_other_browser = from_browser(request)
         .without("Origin")
         .header("Origin", "A");
-    proxy.send(&in_other_browser).expect(201, "", "replayed");
+    proxy.send(&in_other_browser).assert_replayed(201);
 
     assert_eq!(upstream.executions_total(), 1);
 }

@@ -44,11 +44,11 @@ fn assert_handshake(proxy: &Proxy, first: &Req) {
     };
     assert_challenged(first);
     assert_challenged(&answer("stale"));
-    proxy.send(&answer("fresh1")).expect(201, "", "executed");
+    proxy.send(&answer("fresh1")).assert_executed(201);
     assert_challenged(first);
     proxy
         .send(&answer("fresh2"))
-        .expect(409, "caller-changed", "mismatch");
+        .assert_problem(409, "caller-changed", "mismatch");
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn rejected_anonymous_request_causes_no_upstream_request() {
     ] {
         proxy
             .send(&request)
-            .expect(400, "caller-unknown", "not-executed");
+            .assert_problem(400, "caller-unknown", "not-executed");
     }
     assert_eq!(upstream.requests().len(), 0);
 }

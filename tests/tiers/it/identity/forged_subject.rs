@@ -48,16 +48,16 @@ fn expect_paid(
     ([forgery, payment, retry], executions): ([Response; 3], usize),
     forgery_status: u16,
 ) {
-    payment.expect(201, "", "executed");
-    retry.expect(201, "", "replayed");
+    payment.assert_executed(201);
+    retry.assert_replayed(201);
     assert_eq!((forgery.status, executions), (forgery_status, 1));
 }
 
 #[test]
 fn default_scope_lets_a_forgery_block_a_predictable_key() {
     let ([forgery, payment, _], executions) = attack(|builder| builder, GUESSED_KEY);
-    forgery.expect(400, "", "executed");
-    payment.expect(409, "caller-changed", "mismatch");
+    forgery.assert_executed(400);
+    payment.assert_problem(409, "caller-changed", "mismatch");
     assert_eq!(executions, 0);
 }
 

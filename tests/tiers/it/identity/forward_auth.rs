@@ -36,9 +36,9 @@ fn new_credential_of_the_same_user_gets_the_replay() {
             "X-Pass",
         ] {
             let send = |value: &str| proxy.send(&Req::post("/pay").key(name).header(name, value));
-            send("s=alice1").expect(201, "", "executed");
-            send("s=alice2").expect(201, "", "replayed");
-            send("s=bob").expect(201, "", "executed");
+            send("s=alice1").assert_executed(201);
+            send("s=alice2").assert_replayed(201);
+            send("s=bob").assert_executed(201);
             assert_eq!(upstream.executions(name), 2);
         }
     }
@@ -54,12 +54,12 @@ fn untrusted_peer_cannot_name_the_host_of_a_tenant() {
             .set("server", "trusted_proxies = ['127.0.0.0/8']")
             .start();
         let request = Req::pay("k1").auth("alice").header(name, value);
-        proxy.send(&request).expect(201, "", "executed");
+        proxy.send(&request).assert_executed(201);
 
         proxy.reload(&untrusting).unwrap();
         proxy
             .send(&request)
-            .expect(409, "caller-changed", "mismatch");
+            .assert_problem(409, "caller-changed", "mismatch");
         assert_eq!(upstream.executions_total(), 1);
     }
 }
@@ -78,7 +78,7 @@ fn tenant_and_second_credential_are_compared() {
         .header("Authorization", "Bearer bob");
     proxy
         .send(&repeated)
-        .expect(400, "request-invalid", "not-executed");
+        .assert_problem(400, "request-invalid", "not-executed");
     assert_eq!(upstream.executions_total(), 3);
 }
 
@@ -101,7 +101,7 @@ fn cache_is_used_only_for_an_identical_lookup() {
         for key in [format!("a{index}"), format!("b{index}")] {
             proxy
                 .send(&request.clone().key(&key).header("X-Request-Id", &key))
-                .expect(201, "", "executed");
+                .assert_executed(201);
             assert_eq!(lookups(&upstream), index + 1);
         }
     }
@@ -120,7 +120,7 @@ fn session_that_switches_its_account_is_a_new_caller_at_once() {
             }
             exchange.respond(200, &[], format!(r#"{{"id":{account}}}"#).as_bytes());
         }));
-        proxy.send(&request).expect(201, "", status);
+        proxy.send(&request).assert_marked(201, status);
     }
     assert_eq!(upstream.executions("k1"), 2);
 }
@@ -130,7 +130,7 @@ fn revoked_credential_is_refused_once_the_cache_expires() {
     let upstream = Upstream::start(api_with_users());
     let proxy = forward_auth_proxy(&upstream, &format!("{JSON_ID}, cache_ttl = \"100ms\"")).start();
     let request = Req::pay("k1").auth("alice");
-    proxy.send(&request).expect(201, "", "executed");
+    proxy.send(&request).assert_executed(201);
     upstream.set_script(respond(403, "revoked"));
     proxy.wait_until("the cache to expire", || proxy.send(&request).status == 403);
 }
@@ -143,7 +143,7 @@ fn refusals_and_failures_do_not_claim_the_key() {
     let mut client = proxy.connect();
     for refused in [Req::pay("k1"), Req::post("/pay").key("k1")] {
         let response = client.expect_usable(&refused);
-        response.expect(401, "", "not-executed");
+        response.assert_marked(401, "not-executed");
         assert_eq!(
             (
                 response.header("www-authenticate"),
@@ -160,7 +160,7 @@ fn refusals_and_failures_do_not_claim_the_key() {
 
         let response = proxy.send(&request);
 
-        response.expect(status, "", "not-executed");
+        response.assert_marked(status, "not-executed");
         assert_eq!(response.headers("idempotency-status"), ["not-executed"]);
         assert_eq!(response.header("retry-after"), Some("7"));
         assert_eq!(response.text(), "no");
@@ -183,18 +183,18 @@ fn refusals_and_failures_do_not_claim_the_key() {
         assert!(
             proxy
                 .send(&request)
-                .expect(503, "identity-unavailable", "not-executed")
+                .assert_problem(503, "identity-unavailable", "not-executed")
                 .has_header("retry-after")
         );
     }
     upstream.set_script(respond(200, r#"{"id":"guest"}"#));
     proxy
         .send(&Req::post("/pay").key("k1"))
-        .expect(400, "caller-unknown", "not-executed");
+        .assert_problem(400, "caller-unknown", "not-executed");
     assert_eq!(lookups(&upstream), upstream.requests().len());
 
     upstream.set_script(api_with_users());
-    proxy.send(&request).expect(201, "", "executed");
+    proxy.send(&request).assert_executed(201);
     assert_eq!(upstream.executions_total(), 1);
 }
 
@@ -232,7 +232,7 @@ fn logged_out_user_gets_401_with_the_cors_headers_of_the_lookup() {
         for request in [&request, &cancellation] {
             let response = client.expect_usable(request);
 
-            response.expect(401, "caller-unknown", "not-executed");
+            response.assert_problem(401, "caller-unknown", "not-executed");
             assert!(response.has_header("www-authenticate"));
             for (name, value) in CORS {
                 assert_eq!(response.headers(name), [value]);
@@ -255,7 +255,7 @@ fn logged_out_user_gets_401_with_the_cors_headers_of_the_lookup() {
     assert_eq!(proxy.log_count("treating a caller as logged out"), 1);
 
     upstream.set_script(api_with_users());
-    proxy.send(&request).expect(201, "", "executed");
+    proxy.send(&request).assert_executed(201);
     assert_eq!(upstream.executions_total(), 1);
 }
 
@@ -268,9 +268,9 @@ fn only_a_redirect_means_logged_out_unless_the_id_is_in_json() {
         let proxy = forward_auth_proxy(&upstream, &format!("identity = '{identity}'")).start();
         let send = || proxy.send(&Req::pay("k1"));
 
-        send().expect(401, "caller-unknown", "not-executed");
+        send().assert_problem(401, "caller-unknown", "not-executed");
         upstream.set_script(respond(200, ""));
-        send().expect(503, "identity-unavailable", "not-executed");
+        send().assert_problem(503, "identity-unavailable", "not-executed");
 
         assert_eq!(upstream.last_request().header("accept"), accept);
         assert_eq!((lookups(&upstream), upstream.requests().len()), (2, 2));
@@ -285,16 +285,14 @@ fn slow_lookup_times_out() {
         .start();
     proxy
         .send(&Req::pay("k1"))
-        .expect(503, "identity-unavailable", "not-executed");
+        .assert_problem(503, "identity-unavailable", "not-executed");
 }
 
 #[test]
 fn commands_take_the_identity_as_an_argument() {
     let upstream = Upstream::start(api_with_users());
     let proxy = forward_auth_proxy(&upstream, JSON_ID).start();
-    proxy
-        .send(&Req::pay("k1").auth("bob"))
-        .expect(201, "", "executed");
+    proxy.send(&Req::pay("k1").auth("bob")).assert_executed(201);
     let record_id = upstream
         .last_request()
         .header("idempotency-record-id")

@@ -43,7 +43,7 @@ fn pay_as_alice(proxy: &Proxy, signer: &Signer) -> Response {
 }
 
 fn assert_identity_unavailable(response: &Response) {
-    response.expect(503, "identity-unavailable", "not-executed");
+    response.assert_problem(503, "identity-unavailable", "not-executed");
     assert!(
         response
             .header("retry-after")
@@ -75,17 +75,17 @@ fn unavailable_jwks_at_startup_is_503_until_fetched() {
     // A missing token is 401 with or without keys.
     proxy
         .send(&Req::post("/pay").key("k1"))
-        .expect(401, "caller-unknown", "not-executed");
+        .assert_problem(401, "caller-unknown", "not-executed");
     // Requests that need no token are unaffected.
     assert_eq!(proxy.send(&Req::get("/pay")).status, 201);
     proxy
         .send(&Req::post("/open").key("k1").auth("a"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     assert_eq!(upstream.requests().len(), 2);
     idp.restart();
     idp.set_script(serve_jwks(jwks(&[&signer])));
     proxy.wait_ready();
-    pay_as_alice(&proxy, &signer).expect(201, "", "executed");
+    pay_as_alice(&proxy, &signer).assert_executed(201);
     let fetch = idp.last_request();
     assert_eq!(
         (fetch.method.as_str(), fetch.target.as_str()),
@@ -94,7 +94,7 @@ fn unavailable_jwks_at_startup_is_503_until_fetched() {
     assert!(fetch.header("authorization").is_none() && fetch.header("host").is_some());
     // Cached keys keep working during an outage.
     idp.stop();
-    pay_as_alice(&proxy, &signer).expect(201, "", "replayed");
+    pay_as_alice(&proxy, &signer).assert_replayed(201);
 }
 
 #[test]
@@ -103,18 +103,18 @@ fn key_rotation_fetches_new_keys_and_drops_removed_ones() {
     let (old, new) = (Signer::es256("old"), Signer::ed25519("new"));
     idp.set_script(serve_jwks(jwks(&[&old])));
     let proxy = proxy_builder(&upstream, &idp.url()).start();
-    pay_as_alice(&proxy, &old).expect(201, "", "executed");
+    pay_as_alice(&proxy, &old).assert_executed(201);
     idp.set_script(serve_jwks(jwks(&[&old, &new])));
-    pay_as_alice(&proxy, &new).expect(201, "", "replayed");
-    pay_as_alice(&proxy, &old).expect(201, "", "replayed");
+    pay_as_alice(&proxy, &new).assert_replayed(201);
+    pay_as_alice(&proxy, &old).assert_replayed(201);
     assert_eq!(idp.requests().len(), 2);
     idp.set_script(serve_jwks(jwks(&[&new])));
-    pay_as_alice(&proxy, &old).expect(201, "", "replayed");
+    pay_as_alice(&proxy, &old).assert_replayed(201);
     proxy.sighup();
     proxy.wait_until("the old key is rejected", || {
         pay_as_alice(&proxy, &old).status == 401
     });
-    pay_as_alice(&proxy, &new).expect(201, "", "replayed");
+    pay_as_alice(&proxy, &new).assert_replayed(201);
     assert_eq!((idp.requests().len(), upstream.executions("k1")), (3, 1));
 }
 
@@ -145,10 +145,10 @@ fn unknown_key_ids_trigger_a_single_fetch() {
     });
     opener.join().unwrap();
     for response in responses {
-        response.expect(401, "caller-unknown", "not-executed");
+        response.assert_problem(401, "caller-unknown", "not-executed");
     }
     assert_eq!(idp.requests().len(), 2);
-    pay_as_alice(&proxy, &signer).expect(201, "", "executed");
+    pay_as_alice(&proxy, &signer).assert_executed(201);
     assert_eq!(upstream.executions_total(), 1);
 }
 
@@ -165,7 +165,7 @@ fn slow_oversized_or_invalid_jwks_is_rejected() {
     idp.wait_requests(1);
     assert_identity_unavailable(&pay_as_alice(&slow, &signer));
     slow.send(&Req::post("/open").key("k1").auth("a"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     slow.wait_log_text("no complete response within 5 s");
     latch.open();
     // An endless response body.
@@ -224,7 +224,7 @@ fn reload_with_unreachable_jwks_fails_and_keeps_old_config() {
     other.stop();
     let builder = proxy_builder(&upstream, &idp.url());
     let proxy = builder.start();
-    pay_as_alice(&proxy, &signer).expect(201, "", "executed");
+    pay_as_alice(&proxy, &signer).assert_executed(201);
     let moved = builder
         .clone()
         .set("jwt", &format!("jwks = \"{}/keys\"", other.url()));
@@ -239,13 +239,13 @@ fn reload_with_unreachable_jwks_fails_and_keeps_old_config() {
         "{}",
         metrics.text()
     );
-    pay_as_alice(&proxy, &signer).expect(201, "", "replayed");
+    pay_as_alice(&proxy, &signer).assert_replayed(201);
     other.restart();
     other.set_script(serve_jwks(jwks(&[&other_signer])));
     proxy.sighup();
     proxy.wait_event("reloaded");
-    pay_as_alice(&proxy, &other_signer).expect(201, "", "replayed");
-    pay_as_alice(&proxy, &signer).expect(401, "caller-unknown", "not-executed");
+    pay_as_alice(&proxy, &other_signer).assert_replayed(201);
+    pay_as_alice(&proxy, &signer).assert_problem(401, "caller-unknown", "not-executed");
     // A new audience takes effect even if the JWKS is unchanged.
     moved.clone().set("jwt", "audience = [\"refunds\"]").write();
     proxy.sighup();
@@ -313,7 +313,7 @@ fn https_jwks_requires_a_trusted_certificate() {
         "SSL_CERT_FILE".to_owned(),
         dir.path().join("ca.crt").display().to_string(),
     ));
-    pay_as_alice(&trusting.start(), &signer).expect(201, "", "executed");
+    pay_as_alice(&trusting.start(), &signer).assert_executed(201);
     let mut wrong_hostname =
         proxy_builder(&upstream, &format!("https://127.0.0.1:{port}")).skip_ready_wait();
     wrong_hostname.environment.clone_from(&trusting.environment);

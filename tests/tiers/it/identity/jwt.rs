@@ -12,7 +12,7 @@ use crate::support::{
 };
 
 fn assert_unauthorized(response: &Response) {
-    response.expect(401, "caller-unknown", "not-executed");
+    response.assert_problem(401, "caller-unknown", "not-executed");
     assert!(
         response
             .header("www-authenticate")
@@ -28,9 +28,9 @@ fn refreshed_token_gets_the_replay() {
     let signer = Signer::es256("k");
     let proxy = jwt_proxy(&upstream, &jwks(&[&signer])).start();
     let first = proxy.send(&Req::pay("k1").auth(&signer.token(&claims("alice"))));
-    first.expect(201, "", "executed");
+    first.assert_executed(201);
     let second = proxy.send(&Req::pay("k1").auth(&signer.token(&claims("alice"))));
-    second.expect(201, "", "replayed");
+    second.assert_replayed(201);
     assert_eq!(first.body, second.body);
     proxy
         .send(
@@ -38,10 +38,10 @@ fn refreshed_token_gets_the_replay() {
                 .auth(&signer.token(&claims("alice")))
                 .body("{}"),
         )
-        .expect(422, "key-reused", "mismatch");
+        .assert_problem(422, "key-reused", "mismatch");
     proxy
         .send(&Req::pay("k1").auth(&signer.token(&claims("bob"))))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     assert_eq!(upstream.executions("k1"), 2);
     // The token is forwarded to the upstream.
     assert!(
@@ -65,10 +65,10 @@ fn refreshed_token_is_caller_changed_under_default_scope() {
     let proxy = Proxy::builder(&upstream).start();
     proxy
         .send(&Req::pay("k1").auth(&signer.token(&claims("alice"))))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     proxy
         .send(&Req::pay("k1").auth(&signer.token(&claims("alice"))))
-        .expect(409, "caller-changed", "mismatch");
+        .assert_problem(409, "caller-changed", "mismatch");
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -86,16 +86,16 @@ fn all_supported_algorithms_verify() {
     for (signer, key) in signers.iter().zip(["k1", "k2", "k3", "k4", "k5"]) {
         proxy
             .send(&Req::pay(key).auth(&signer.token(&claims("alice"))))
-            .expect(201, "", "executed");
+            .assert_executed(201);
         proxy
             .send(&Req::pay(key).auth(&signer.token(&claims("alice"))))
-            .expect(201, "", "replayed");
+            .assert_replayed(201);
     }
     // Without a `kid`, the key is selected by type.
     let without_kid = Signer::rsa("", "PS256");
     proxy
         .send(&Req::pay("k1").auth(&without_kid.token(&claims("alice"))))
-        .expect(201, "", "replayed");
+        .assert_replayed(201);
     assert_eq!(upstream.executions_total(), 5);
 }
 
@@ -368,18 +368,18 @@ fn invalid_tokens_are_rejected_without_side_effects() {
         .header("Authorization", &format!("Bearer {token}"));
     proxy
         .send(&twice)
-        .expect(400, "request-invalid", "not-executed");
+        .assert_problem(400, "request-invalid", "not-executed");
     let hidden = Req::pay("k1")
         .auth(&token)
         .header("Connection", "authorization");
     proxy
         .send(&hidden)
-        .expect(400, "request-invalid", "not-executed");
+        .assert_problem(400, "request-invalid", "not-executed");
     assert_eq!(upstream.requests().len(), 0);
     // The key is still unclaimed, and invalid tokens cannot replay its response afterwards.
     proxy
         .send(&Req::pay("k1").auth(&token))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     for (description, token) in &invalid_tokens {
         let response = proxy.send(&Req::pay("k1").auth(token));
         assert_eq!(
@@ -416,7 +416,7 @@ fn clock_skew_and_audience_lists_are_accepted() {
     let lower = format!("bearer  {}", signer.token(&claims("alice")));
     proxy
         .send(&Req::post("/pay").key("k2").header("Authorization", &lower))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -432,10 +432,10 @@ fn token_issuer_separates_callers_if_none_is_configured() {
         let token = || signer.token(&claims_with("alice", "iss", issuer.clone()));
         proxy
             .send(&Req::pay("k1").auth(&token()))
-            .expect(201, "", "executed");
+            .assert_executed(201);
         proxy
             .send(&Req::pay("k1").auth(&token()))
-            .expect(201, "", "replayed");
+            .assert_replayed(201);
     }
     assert_eq!(upstream.executions("k1"), 3);
 }
@@ -453,14 +453,18 @@ fn scope_combines_claims_and_headers() {
         let request = Req::pay("k1").auth(&signer.token(&claims));
         proxy.send(&api_key.map_or(request.clone(), |value| request.header("X-API-Key", value)))
     };
-    pay_as(json!("7"), json!("t"), None).expect(201, "", "executed");
-    pay_as(json!("7"), json!("t"), None).expect(201, "", "replayed");
-    pay_as(json!(7), json!("t"), None).expect(201, "", "executed");
-    pay_as(json!(7), json!("t"), Some("a")).expect(201, "", "executed");
-    pay_as(json!(7), json!("t"), Some("a")).expect(201, "", "replayed");
-    pay_as(json!("t"), json!("7"), None).expect(201, "", "executed");
-    pay_as(json!("7t"), json!(""), None).expect(401, "caller-unknown", "not-executed");
-    pay_as(json!("7"), Value::Null, Some("a")).expect(401, "caller-unknown", "not-executed");
+    pay_as(json!("7"), json!("t"), None).assert_executed(201);
+    pay_as(json!("7"), json!("t"), None).assert_replayed(201);
+    pay_as(json!(7), json!("t"), None).assert_executed(201);
+    pay_as(json!(7), json!("t"), Some("a")).assert_executed(201);
+    pay_as(json!(7), json!("t"), Some("a")).assert_replayed(201);
+    pay_as(json!("t"), json!("7"), None).assert_executed(201);
+    pay_as(json!("7t"), json!(""), None).assert_problem(401, "caller-unknown", "not-executed");
+    pay_as(json!("7"), Value::Null, Some("a")).assert_problem(
+        401,
+        "caller-unknown",
+        "not-executed",
+    );
     // The token is required even if another scope source is present.
     assert_unauthorized(&proxy.send(&Req::post("/pay").key("k1").header("X-API-Key", "a")));
     assert_eq!(upstream.executions("k1"), 4);
@@ -476,11 +480,11 @@ fn only_keyed_requests_on_jwt_routes_need_a_token() {
         .start();
     proxy
         .send(&Req::post("/pay").auth("nonsense"))
-        .expect(201, "", "");
+        .assert_unmarked(201);
     assert_eq!(proxy.send(&Req::get("/pay")).status, 201);
     proxy
         .send(&Req::post("/other").key("k1").auth("opaque"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     assert_unauthorized(&proxy.send(&Req::post("/pay").key("k1").auth("opaque")));
 }
 
@@ -492,23 +496,23 @@ fn jwks_file_changes_are_picked_up() {
     let proxy = builder.start();
     let pay_as =
         |signer: &Signer| proxy.send(&Req::pay("k1").auth(&signer.token(&claims("alice"))));
-    pay_as(&old).expect(201, "", "executed");
+    pay_as(&old).assert_executed(201);
     // An unknown `kid` triggers a refresh.
     write_keys(&builder, &jwks(&[&new, &old]));
-    pay_as(&new).expect(201, "", "replayed");
-    pay_as(&old).expect(201, "", "replayed");
+    pay_as(&new).assert_replayed(201);
+    pay_as(&old).assert_replayed(201);
     write_keys(&builder, &jwks(&[&new]));
     proxy.wait_until("the old key is rejected", || pay_as(&old).status == 401);
-    pay_as(&new).expect(201, "", "replayed");
+    pay_as(&new).assert_replayed(201);
     // An invalid file is logged, and the current keys stay in use.
     write_keys(&builder, "{\"keys\": [");
     proxy.wait_log_text("cannot load the JWKS");
-    pay_as(&new).expect(201, "", "replayed");
+    pay_as(&new).assert_replayed(201);
     proxy.wait_ready();
     write_keys(&builder, &jwks(&[&old]));
     proxy.sighup();
     proxy.wait_until("the removed key is rejected", || pay_as(&new).status == 401);
-    pay_as(&old).expect(201, "", "replayed");
+    pay_as(&old).assert_replayed(201);
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -566,7 +570,7 @@ fn explain_and_keys_show_accept_jwt_callers() {
     let proxy = builder.start();
     proxy
         .send(&Req::pay("k1").auth(&signer.token(&claims("alice"))))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     let admin = proxy.admin_address();
     let caller = format!("Authorization: Bearer {expired}");
     let token = crate::support::proxy::ADMIN_TOKEN;

@@ -41,22 +41,18 @@ fn run(config: &ProxyBuilder, args: &[&str]) -> CliOutput {
 fn renewed_token_gets_the_replay_with_any_hmac_and_key_id() {
     let upstream = Upstream::payments();
     let proxy = with_secret(&upstream, SECRET).start();
-    proxy
-        .send(&payment("alice", SECRET))
-        .expect(201, "", "executed");
+    proxy.send(&payment("alice", SECRET)).assert_executed(201);
 
     for alg in ["HS256", "HS384", "HS512"] {
         let header = json!({"alg": alg, "kid": "any"});
         let renewed = hmac_token(&header, &claims("alice"), SECRET.as_bytes());
         proxy
             .send(&Req::pay("k1").auth(&renewed))
-            .expect(201, "", "replayed");
+            .assert_replayed(201);
     }
     assert_eq!(upstream.executions_total(), 1);
 
-    proxy
-        .send(&payment("bob", SECRET))
-        .expect(201, "", "executed");
+    proxy.send(&payment("bob", SECRET)).assert_executed(201);
     assert_eq!(upstream.executions_total(), 2);
 }
 
@@ -67,9 +63,7 @@ fn invalid_token_gets_no_replay() {
         .set("jwt", &format!("issuer = '{ISSUER}'"))
         .set("jwt", &format!("audience = ['{AUDIENCE}']"))
         .start();
-    proxy
-        .send(&payment("alice", SECRET))
-        .expect(201, "", "executed");
+    proxy.send(&payment("alice", SECRET)).assert_executed(201);
 
     let with_claim = |name, value| token(&claims_with("alice", name, value), SECRET);
     let with_header = |header| hmac_token(&header, &claims("alice"), SECRET.as_bytes());
@@ -87,9 +81,11 @@ fn invalid_token_gets_no_replay() {
         with_claim("aud", json!("other")),
         with_claim("sub", Value::Null),
     ] {
-        proxy
-            .send(&Req::pay("k1").auth(&invalid))
-            .expect(401, "caller-unknown", "not-executed");
+        proxy.send(&Req::pay("k1").auth(&invalid)).assert_problem(
+            401,
+            "caller-unknown",
+            "not-executed",
+        );
     }
     assert_eq!(upstream.executions_total(), 1);
 }
@@ -101,19 +97,17 @@ fn reload_applies_a_new_secret_and_keeps_the_records() {
         .store("file:store.db")
         .set("log", "level = 'trace'");
     let proxy = config.start();
-    proxy
-        .send(&payment("alice", SECRET))
-        .expect(201, "", "executed");
+    proxy.send(&payment("alice", SECRET)).assert_executed(201);
 
     let rotated = config.set("jwt", &format!("secret = '{OTHER_SECRET}'"));
     proxy.reload(&rotated).unwrap();
 
     proxy
         .send(&payment("alice", SECRET))
-        .expect(401, "caller-unknown", "not-executed");
+        .assert_problem(401, "caller-unknown", "not-executed");
     proxy
         .send(&payment("alice", OTHER_SECRET))
-        .expect(201, "", "replayed");
+        .assert_replayed(201);
     assert_eq!(upstream.executions_total(), 1);
     assert_eq!(
         [SECRET, OTHER_SECRET].map(|secret| proxy.log_count(secret)),
@@ -169,9 +163,7 @@ fn diagnostics_name_the_mistake_and_mask_the_secret() {
 fn commands_find_the_record_of_a_token() {
     let upstream = Upstream::payments();
     let proxy = with_secret(&upstream, SECRET).start();
-    proxy
-        .send(&payment("alice", SECRET))
-        .expect(201, "", "executed");
+    proxy.send(&payment("alice", SECRET)).assert_executed(201);
     let forwarded = upstream.last_request();
     let record_id = forwarded.header("idempotency-record-id").unwrap();
 
@@ -206,12 +198,12 @@ fn token_from_another_endpoint_of_the_issuer_does_not_execute_again() {
             proxy.send(&Req::pay("k1").auth(&token(&claims, SECRET)))
         };
 
-        send("https://shop.example/api/login").expect(201, "", "executed");
-        send("https://shop.example/api/refresh").expect(409, "caller-changed", "mismatch");
+        send("https://shop.example/api/login").assert_executed(201);
+        send("https://shop.example/api/refresh").assert_problem(409, "caller-changed", "mismatch");
         assert_eq!(upstream.executions_total(), 1);
 
         for other in ["https://other.example/api/login", "keys/a", "keys/b"] {
-            send(other).expect(201, "", "executed");
+            send(other).assert_executed(201);
         }
         assert_eq!(upstream.executions_total(), 4);
     }
@@ -226,15 +218,15 @@ fn issuer_that_changes_its_algorithm_does_not_execute_again() {
 
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
-    proxy.send(&with_hs256).expect(201, "", "executed");
+    proxy.send(&with_hs256).assert_executed(201);
     proxy
         .send(&with_es256)
-        .expect(409, "caller-changed", "mismatch");
+        .assert_problem(409, "caller-changed", "mismatch");
     assert_eq!(upstream.executions_total(), 1);
 
     let upstream = Upstream::payments();
     let proxy = with_secret(&upstream, SECRET).start();
-    proxy.send(&with_hs256).expect(201, "", "executed");
+    proxy.send(&with_hs256).assert_executed(201);
     std::fs::write(proxy.config.dir().join("jwks.json"), jwks(&[&signer])).unwrap();
     let with_keys = proxy
         .config
@@ -242,7 +234,7 @@ fn issuer_that_changes_its_algorithm_does_not_execute_again() {
         .replace(&format!("secret = '{SECRET}'"), "jwks = 'file:jwks.json'");
     let reloaded = proxy.reload_command(&with_keys, &[]);
     assert_eq!(reloaded.code, 0, "{reloaded:?}");
-    proxy.send(&with_es256).expect(201, "", "replayed");
+    proxy.send(&with_es256).assert_replayed(201);
     assert_eq!(upstream.executions_total(), 1);
 }
 
@@ -259,8 +251,10 @@ fn issuer_in_the_scope_separates_tenants_that_differ_only_by_its_path() {
     let any_issuer = || jwt_proxy(&upstream, &jwks(&[&signer])).set("jwt", "issuer = ''");
 
     let proxy = any_issuer().start();
-    proxy.send(&of_a).expect(201, "", "executed");
-    proxy.send(&of_b).expect(409, "caller-changed", "mismatch");
+    proxy.send(&of_a).assert_executed(201);
+    proxy
+        .send(&of_b)
+        .assert_problem(409, "caller-changed", "mismatch");
     assert_eq!(upstream.executions_total(), 1);
 
     let config = any_issuer().defaults("scope = ['jwt:sub', 'jwt:iss']");
@@ -269,8 +263,8 @@ fn issuer_in_the_scope_separates_tenants_that_differ_only_by_its_path() {
 
     let proxy = config.start();
     for status in ["executed", "replayed"] {
-        proxy.send(&of_a).expect(201, "", status);
-        proxy.send(&of_b).expect(201, "", status);
+        proxy.send(&of_a).assert_marked(201, status);
+        proxy.send(&of_b).assert_marked(201, status);
     }
     assert_eq!(upstream.executions_total(), 1 + 2);
 }

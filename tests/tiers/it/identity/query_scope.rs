@@ -24,7 +24,7 @@ fn error_names_the_credential_header_that_the_scope_lacks() {
     let proxy = Proxy::builder(&upstream).start();
     let text = proxy
         .send(&request("s3cret"))
-        .expect(400, "caller-unknown", "not-executed")
+        .assert_problem(400, "caller-unknown", "not-executed")
         .text();
     assert!(text.contains("(it has x-redmine-api-key)"), "{text}");
     assert!(
@@ -40,7 +40,7 @@ fn error_names_the_credential_header_that_the_scope_lacks() {
         ("alice", "replayed"),
         ("bob", "executed"),
     ] {
-        proxy.send(&request(key)).expect(201, "", status);
+        proxy.send(&request(key)).assert_marked(201, status);
     }
     assert_eq!(upstream.executions_total(), 2);
 }
@@ -55,14 +55,14 @@ fn query_parameter_identifies_the_caller() {
         ("t=alice", "replayed"),
         ("t=bob", "executed"),
     ] {
-        send(query).expect(201, "", status);
+        send(query).assert_marked(201, status);
     }
-    send("%74=%61lice").expect(422, "key-reused", "mismatch");
+    send("%74=%61lice").assert_problem(422, "key-reused", "mismatch");
     for query in ["", "t=", "T=alice"] {
-        send(query).expect(400, "caller-unknown", "not-executed");
+        send(query).assert_problem(400, "caller-unknown", "not-executed");
     }
     for query in ["t=alice&t=bob", "t=%ff"] {
-        send(query).expect(400, "request-invalid", "not-executed");
+        send(query).assert_problem(400, "request-invalid", "not-executed");
     }
     assert_eq!(upstream.executions_total(), 2);
 }
@@ -80,10 +80,10 @@ fn credential_is_sent_with_a_probe_but_never_logged_or_stored() {
     let request = Req::post("/pay?other=1&t=s3cret%2B").key("k");
     proxy
         .send(&request)
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     proxy
         .send(&request)
-        .expect(409, "outcome-unknown", "unknown");
+        .assert_problem(409, "outcome-unknown", "unknown");
     assert_eq!(upstream.last_request().target, "/payments/k?t=s3cret%2B");
 
     let id = records(&proxy, &[])[0]["id"].as_str().unwrap().to_owned();
@@ -120,7 +120,7 @@ fn credential_is_sent_with_a_probe_but_never_logged_or_stored() {
     upstream.close_idle();
     proxy
         .send_until_not(&request, "outcome-unknown")
-        .expect(200, "", "replayed");
+        .assert_replayed(200);
     assert_eq!(
         (
             upstream.last_request().target.as_str(),

@@ -50,7 +50,7 @@ fn replay_requires_2xx_from_authorization_endpoint() {
         exchange.respond(script_status.load(SeqCst), &headers, b"who are you?");
     });
     let proxy = proxy_builder(&upstream).start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     assert_eq!(
         auth_request_count(&upstream),
         0,
@@ -59,7 +59,7 @@ fn replay_requires_2xx_from_authorization_endpoint() {
     for granted in [200, 204, 299] {
         status.store(granted, SeqCst);
         let replay = proxy.send(&Req::pay("k1"));
-        replay.expect(201, "", "replayed");
+        replay.assert_replayed(201);
         assert_eq!(replay.text(), "{\"paid\":1}");
     }
     for denied in [400, 401, 403, 404, 500, 503] {
@@ -84,7 +84,7 @@ fn replay_requires_2xx_from_authorization_endpoint() {
     // A mismatch replays nothing, so it needs no authorization.
     proxy
         .send(&Req::pay("k1").body("{}"))
-        .expect(422, "key-reused", "mismatch");
+        .assert_problem(422, "key-reused", "mismatch");
     assert_eq!(
         (auth_request_count(&upstream), upstream.executions("k1")),
         (9, 1)
@@ -95,7 +95,7 @@ fn replay_requires_2xx_from_authorization_endpoint() {
 fn redirect_is_never_passed_on() {
     let upstream = Upstream::payments();
     let proxy = proxy_builder(&upstream).start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
 
     for (redirect, status, problem_type) in [
         (302, 401, "caller-unknown"),
@@ -109,7 +109,7 @@ fn redirect_is_never_passed_on() {
 
         let response = proxy.send(&Req::pay("k1"));
 
-        response.expect(status, problem_type, "not-executed");
+        response.assert_summary(status, problem_type, "not-executed");
         assert_eq!(response.header("location"), None);
     }
     assert_eq!(
@@ -133,8 +133,8 @@ fn authorization_request_carries_credentials_but_no_key_or_body() {
         .header("X-Forwarded-For", "9.9.9.9")
         .header("X-HTTP-Method-Override", "DELETE")
         .header("Expect", "100-continue");
-    proxy.send(&request).expect(201, "", "executed");
-    proxy.send(&request).expect(201, "", "replayed");
+    proxy.send(&request).assert_executed(201);
+    proxy.send(&request).assert_replayed(201);
     let auth_request = upstream.last_request();
     assert_eq!(
         (auth_request.method.as_str(), auth_request.target.as_str()),
@@ -182,7 +182,7 @@ fn waiting_duplicate_is_authorized_too() {
     upstream.wait_requests(1);
     let mut second = Req::pay("k1").begin(proxy.address());
     latch.open();
-    first.response().expect(201, "", "executed");
+    first.response().assert_executed(201);
     let response = second.response();
     assert_eq!(
         (
@@ -205,7 +205,7 @@ fn failed_authorization_request_prevents_replay() {
         .defaults("max_response_body = \"1KiB\"")
         .set("upstream", "response_timeout = \"1s\"")
         .start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     let hang = Latch::new();
     let scripts: Vec<(u16, &str, Script)> = vec![
         (
@@ -250,17 +250,17 @@ fn failed_authorization_request_prevents_replay() {
         upstream.set_script(script);
         proxy
             .send(&Req::pay("k1"))
-            .expect(status, problem_type, "not-executed");
+            .assert_summary(status, problem_type, "not-executed");
     }
     hang.open();
     upstream.stop();
     proxy
         .send(&Req::pay("k1"))
-        .expect(502, "upstream-unreachable", "not-executed");
+        .assert_problem(502, "upstream-unreachable", "not-executed");
     upstream.restart();
     upstream.set_script(Script::on_request(|exchange| {
         exchange.respond(200, &[], &[b'y'; 200_000])
     }));
-    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("k1")).assert_replayed(201);
     assert_eq!(upstream.executions("k1"), 1);
 }

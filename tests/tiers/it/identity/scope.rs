@@ -11,32 +11,34 @@ fn issuer_and_subject_identify_jwt_caller() {
     let token = |claims: &str| jwt(claims, "c2ln");
     proxy
         .send(&Req::pay("k1").auth(&token(r#"{"iss":"x","sub":"alice"}"#)))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     // A different issuer or subject is a different caller.
     proxy
         .send(&Req::pay("k1").auth(&token(r#"{"iss":"y","sub":"alice"}"#)))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     proxy
         .send(&Req::pay("k1").auth(&token(r#"{"iss":"x","sub":"bob"}"#)))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     proxy
         .send(&Req::pay("k1").auth(&token(r#"{"sub":"alice"}"#)))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     // The first caller, with a different token.
     let refreshed = token(r#"{"sub":"alice","iss":"x","exp":9}"#);
     proxy
         .send(&Req::pay("k1").auth(&refreshed))
-        .expect(409, "caller-changed", "mismatch");
+        .assert_problem(409, "caller-changed", "mismatch");
     // The `Bearer` scheme is recognized case-insensitively.
     let lower = Req::pay("k1")
         .without("authorization")
         .header("Authorization", &format!("bearer {refreshed}"));
-    proxy.send(&lower).expect(409, "caller-changed", "mismatch");
+    proxy
+        .send(&lower)
+        .assert_problem(409, "caller-changed", "mismatch");
     // A missing issuer equals an empty one.
     let empty = token(r#"{"iss":"","sub":"alice"}"#);
     proxy
         .send(&Req::pay("k1").auth(&empty))
-        .expect(409, "caller-changed", "mismatch");
+        .assert_problem(409, "caller-changed", "mismatch");
     assert_eq!(upstream.executions("k1"), 4);
 }
 
@@ -78,7 +80,7 @@ fn jwt_scope_hint_is_logged_once() {
         let token = jwt(&format!(r#"{{"sub":"{sub}"}}"#), "c2ln");
         proxy
             .send(&Req::pay("k1").auth(&token))
-            .expect(201, "", "executed");
+            .assert_executed(201);
     }
     proxy.wait_log_text("callers are sending JWTs");
     let warnings: Vec<_> = proxy
@@ -98,17 +100,17 @@ fn anonymous_keyed_request_is_rejected_with_advice() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
     let response = proxy.send(&Req::post("/pay").key("k1"));
-    response.expect(400, "caller-unknown", "not-executed");
+    response.assert_problem(400, "caller-unknown", "not-executed");
     let detail = response.json()["detail"].as_str().unwrap().to_owned();
     assert!(
         detail.contains("header:authorization, header:x-api-key"),
         "{detail}"
     );
     // Unprotected requests need no caller.
-    proxy.send(&Req::post("/pay")).expect(201, "", "");
+    proxy.send(&Req::post("/pay")).assert_unmarked(201);
     proxy
         .send(&Req::post("/pay").key("k1").header("X-API-Key", "a"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     let received: Vec<_> = upstream
         .requests()
         .iter()
@@ -124,14 +126,14 @@ fn anonymous_share_rejects_requests_with_cookies() {
         .defaults("anonymous = \"share\"")
         .start();
     let request = Req::post("/pay").key("k1");
-    proxy.send(&request).expect(201, "", "executed");
-    proxy.send(&request).expect(201, "", "replayed");
+    proxy.send(&request).assert_executed(201);
+    proxy.send(&request).assert_replayed(201);
     proxy
         .send(&request.clone().header("Cookie", "session=1"))
-        .expect(400, "caller-unknown", "not-executed");
+        .assert_problem(400, "caller-unknown", "not-executed");
     proxy
         .send(&request.clone().auth("a").header("Cookie", "session=1"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     assert_eq!(upstream.executions("k1"), 2);
 }
 
@@ -148,7 +150,7 @@ fn visitor_is_not_told_to_add_a_cookie_that_the_scope_lists() {
             .start();
 
         let response = proxy.send(&Req::post("/pay").key("k1").header("Cookie", "theme=dark"));
-        response.expect(400, "caller-unknown", "not-executed");
+        response.assert_problem(400, "caller-unknown", "not-executed");
         let text = response.text();
         assert!(text.contains(remedy), "{text}");
         assert!(!text.contains("must add"), "{text}");
@@ -162,13 +164,11 @@ fn empty_scope_is_shared_by_all_callers() {
     let proxy = Proxy::builder(&upstream).defaults("scope = []").start();
     proxy
         .send(&Req::post("/pay").key("k1"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     proxy
         .send(&Req::pay("k1").header("Cookie", "a=b"))
-        .expect(201, "", "replayed");
-    proxy
-        .send(&Req::pay("k1").auth("b"))
-        .expect(201, "", "replayed");
+        .assert_replayed(201);
+    proxy.send(&Req::pay("k1").auth("b")).assert_replayed(201);
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -192,7 +192,7 @@ fn duplicate_scope_source_is_rejected() {
     for request in twice {
         proxy
             .send(&request)
-            .expect(400, "request-invalid", "not-executed");
+            .assert_problem(400, "request-invalid", "not-executed");
     }
     assert_eq!(upstream.requests().len(), 0);
 }
@@ -206,22 +206,20 @@ fn cookie_identifies_caller() {
     let request = |cookie: &str| Req::post("/pay").key("k1").header("Cookie", cookie);
     proxy
         .send(&request("sid=1; theme=dark"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     proxy
         .send(&request("theme=light; sid=1"))
-        .expect(201, "", "replayed");
-    proxy.send(&request("sid=2")).expect(201, "", "executed");
+        .assert_replayed(201);
+    proxy.send(&request("sid=2")).assert_executed(201);
     proxy
         .send(&request("SID=1"))
-        .expect(400, "caller-unknown", "not-executed");
+        .assert_problem(400, "caller-unknown", "not-executed");
     proxy
         .send(&request("xsid=1"))
-        .expect(400, "caller-unknown", "not-executed");
-    proxy.send(&Req::post("/pay").key("k1").auth("a")).expect(
-        400,
-        "caller-unknown",
-        "not-executed",
-    );
+        .assert_problem(400, "caller-unknown", "not-executed");
+    proxy
+        .send(&Req::post("/pay").key("k1").auth("a"))
+        .assert_problem(400, "caller-unknown", "not-executed");
     assert_eq!(upstream.executions("k1"), 2);
 }
 
@@ -229,20 +227,20 @@ fn cookie_identifies_caller() {
 fn all_present_scope_sources_are_combined() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     proxy
         .send(&Req::pay("k1").header("X-API-Key", "1"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     proxy
         .send(&Req::pay("k1").header("X-API-Key", "2"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     proxy
         .send(&Req::pay("k1").header("X-API-Key", "2"))
-        .expect(201, "", "replayed");
+        .assert_replayed(201);
     // The same value in a different header is a different caller.
     proxy
         .send(&Req::post("/pay").key("k1").header("X-API-Key", "Bearer a"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     assert_eq!(upstream.executions("k1"), 4);
 }
 
@@ -251,15 +249,9 @@ fn basic_credentials_identify_caller() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
     let request = |value: &str| Req::post("/pay").key("k1").header("Authorization", value);
-    proxy
-        .send(&request("Basic YTpi"))
-        .expect(201, "", "executed");
-    proxy
-        .send(&request("Basic YTpi"))
-        .expect(201, "", "replayed");
-    proxy
-        .send(&request("Basic YTpj"))
-        .expect(201, "", "executed");
+    proxy.send(&request("Basic YTpi")).assert_executed(201);
+    proxy.send(&request("Basic YTpi")).assert_replayed(201);
+    proxy.send(&request("Basic YTpj")).assert_executed(201);
 }
 
 #[test]
@@ -269,11 +261,11 @@ fn anonymous_retry_that_returns_a_cookie_is_told_to_omit_it() {
         .defaults("anonymous = 'share'")
         .start();
     let request = Req::post("/pay").key("k1");
-    proxy.send(&request).expect(201, "", "executed");
+    proxy.send(&request).assert_executed(201);
 
     let response = proxy.send(&request.clone().header("Cookie", "visitor=1"));
     let text = response
-        .expect(400, "caller-unknown", "not-executed")
+        .assert_problem(400, "caller-unknown", "not-executed")
         .text();
     assert!(text.contains("resend it without cookies"), "{text}");
     assert!(
@@ -281,7 +273,7 @@ fn anonymous_retry_that_returns_a_cookie_is_told_to_omit_it() {
         "{text}"
     );
 
-    proxy.send(&request).expect(201, "", "replayed");
+    proxy.send(&request).assert_replayed(201);
     assert_eq!(upstream.executions_total(), 1);
 }
 
@@ -295,10 +287,10 @@ fn global_key_is_not_executed_again_when_a_listed_cookie_appears() {
         .start();
     let request = Req::post("/pay").key("k1");
 
-    proxy.send(&request).expect(201, "", "executed");
+    proxy.send(&request).assert_executed(201);
     proxy
         .send(&request.header("Cookie", "session=1"))
-        .expect(409, "caller-changed", "mismatch");
+        .assert_problem(409, "caller-changed", "mismatch");
     assert_eq!(upstream.executions_total(), 1);
 }
 
@@ -321,12 +313,12 @@ fn cookie_that_is_split_into_chunks_is_refused_whatever_else_the_scope_lists() {
             "auth=chunks-2; authC1=alice; authC2=1",
             "auth=chunks:2; authC1=bob; authC2=2",
         ] {
-            send(cookies).expect(400, "caller-unknown", "not-executed");
+            send(cookies).assert_problem(400, "caller-unknown", "not-executed");
         }
         proxy.wait_log_text("a cookie that `scope` lists is split into chunks");
         assert_eq!(upstream.executions_total(), 0);
 
-        send("auth=alice; other=chunks-2").expect(201, "", "executed");
+        send("auth=alice; other=chunks-2").assert_executed(201);
         assert_eq!(upstream.executions_total(), 1);
     }
 }

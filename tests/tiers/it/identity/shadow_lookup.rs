@@ -128,7 +128,7 @@ fn requests_are_forwarded_unobserved_while_lookups_hang_or_wait_for_a_connection
     parallel(REQUESTS, |index| {
         let started = Instant::now();
         let request = Req::pay(&format!("k{index}"));
-        proxy.send(&request).expect(201, "", "");
+        proxy.send(&request).assert_unmarked(201);
         assert!(started.elapsed() >= Duration::from_secs(1));
     });
 
@@ -149,7 +149,7 @@ fn lookup_stays_in_the_background_if_the_key_is_in_the_body() {
         .start();
 
     let request = Req::post("/pay").auth("alice").body(r#"{"key":"k1"}"#);
-    proxy.send(&request).expect(201, "", "");
+    proxy.send(&request).assert_unmarked(201);
     latch.open();
 
     wait_for_count(&proxy, "would_execute", 1);

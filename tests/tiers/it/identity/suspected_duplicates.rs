@@ -52,7 +52,7 @@ fn refreshed_tokens_are_reported_in_both_modes() {
             .start();
         for key in ["secret-1", "secret-2", "secret-3", "secret-4", "secret-5"] {
             for token in ["secret-old", "secret-new"] {
-                proxy.send(&pay(token, key)).expect(201, "", status);
+                proxy.send(&pay(token, key)).assert_marked(201, status);
             }
         }
         proxy.wait_until("all are counted", || suspected(&proxy) == 5.0);
@@ -110,7 +110,7 @@ fn only_a_success_after_a_success_or_an_unknown_outcome_counts() {
         pay("new", "k1").body("{}"),
         pay("new", "k2"),
     ] {
-        proxy.send(&request).expect(201, "", "executed");
+        proxy.send(&request).assert_executed(201);
     }
     assert_eq!(suspected(&proxy), total);
 }
@@ -133,7 +133,7 @@ fn overlapping_executions_count_once_when_both_have_ended() {
         let mut first = pay("old", "k").begin(proxy.address());
         latch.wait_for_waiters(1);
         assert_eq!(suspected(&proxy), 0.0);
-        proxy.send(&pay("new", "k")).expect(201, "", "executed");
+        proxy.send(&pay("new", "k")).assert_executed(201);
         assert_eq!(suspected(&proxy), 0.0);
         latch.open();
         assert_eq!(first.response().status, status);
@@ -207,7 +207,7 @@ fn webhook_success_with_an_unreadable_body_counts() {
         .start();
 
     for token in ["old", "new"] {
-        proxy.send(&pay(token, "k")).expect(200, "", "unknown");
+        proxy.send(&pay(token, "k")).assert_marked(200, "unknown");
     }
 
     assert_eq!(upstream.executions("k"), 2);
@@ -239,7 +239,7 @@ fn verified_callers_and_request_hashes_never_count() {
     ] {
         let proxy = builder.start();
         for request in &requests {
-            proxy.send(request).expect(201, "", "executed");
+            proxy.send(request).assert_executed(201);
         }
         proxy.expect_no_problem();
     }
@@ -256,11 +256,11 @@ fn steady_traffic_with_expiring_tokens_has_no_problem() {
         for (turn, number) in (client..OPERATIONS).step_by(4).enumerate() {
             let key = format!("order-{number}");
             if turn % 10 == 0 {
-                proxy.send(&pay("401", &key)).expect(401, "", "released");
+                proxy.send(&pay("401", &key)).assert_released(401);
                 token = format!("refreshed-{number}");
             }
-            proxy.send(&pay(&token, &key)).expect(201, "", "executed");
-            proxy.send(&pay(&token, &key)).expect(201, "", "replayed");
+            proxy.send(&pay(&token, &key)).assert_executed(201);
+            proxy.send(&pay(&token, &key)).assert_replayed(201);
         }
     });
     assert_eq!(upstream.executions_total(), OPERATIONS);

@@ -31,9 +31,9 @@ fn retry_with_other_values_or_none_is_replayed() {
 
     proxy
         .send(&from_tool(Req::pay("k1"), "a"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     for retry in [from_tool(Req::pay("k1"), "b"), Req::pay("k1")] {
-        proxy.send(&retry).expect(201, "", "replayed");
+        proxy.send(&retry).assert_replayed(201);
     }
     assert_eq!(upstream.executions_total(), 1);
 }
@@ -66,7 +66,7 @@ fn they_are_neither_accepted_nor_suggested_as_a_credential() {
         let response = builder.start().send(&from_tool(anonymous(), "a"));
 
         let text = response
-            .expect(400, "caller-unknown", "not-executed")
+            .assert_problem(400, "caller-unknown", "not-executed")
             .text();
         assert!(
             !text.contains("postman") && !text.contains("vercel"),
@@ -93,7 +93,7 @@ fn lookup_gets_them_and_the_only_credential_may_still_change() {
         let request = anonymous().header("X-Auth-Token", &format!("alice-{value}"));
         proxy
             .send(&from_tool(request, value))
-            .expect(201, "", status);
+            .assert_marked(201, status);
     }
 
     let lookup = upstream.last_request();
@@ -112,7 +112,7 @@ fn probe_gets_them() {
     let proxy = with_probe(Proxy::builder(&upstream), "0s").start();
     let send = |value| proxy.send(&from_tool(Req::pay("k1"), value));
 
-    send("a").expect(502, "outcome-unknown", "unknown");
-    send("b").expect(200, "", "replayed");
+    send("a").assert_problem(502, "outcome-unknown", "unknown");
+    send("b").assert_replayed(200);
     assert_eq!(upstream.executions_total(), 1);
 }

@@ -27,29 +27,23 @@ fn as_user(user: &str) -> Req {
 fn header_from_trusted_proxy_identifies_caller() {
     let upstream = Upstream::payments();
     let proxy = proxy_builder(&upstream, true).start();
-    proxy.send(&as_user("alice")).expect(201, "", "executed");
+    proxy.send(&as_user("alice")).assert_executed(201);
     assert_eq!(upstream.last_request().headers("x-user-id"), ["alice"]);
     // `Authorization` is not part of this scope.
-    proxy
-        .send(&as_user("alice").auth("a"))
-        .expect(201, "", "replayed");
-    proxy
-        .send(&as_user("bob").auth("a"))
-        .expect(201, "", "executed");
+    proxy.send(&as_user("alice").auth("a")).assert_replayed(201);
+    proxy.send(&as_user("bob").auth("a")).assert_executed(201);
     proxy
         .send(&as_user(""))
-        .expect(400, "caller-unknown", "not-executed");
-    proxy.send(&Req::post("/pay").key("k1").auth("a")).expect(
-        400,
-        "caller-unknown",
-        "not-executed",
-    );
+        .assert_problem(400, "caller-unknown", "not-executed");
+    proxy
+        .send(&Req::post("/pay").key("k1").auth("a"))
+        .assert_problem(400, "caller-unknown", "not-executed");
     proxy
         .send(&as_user("alice").header("x-user-id", "alice"))
-        .expect(400, "request-invalid", "not-executed");
+        .assert_problem(400, "request-invalid", "not-executed");
     proxy
         .send(&as_user("alice").header("Connection", "X-User-Id"))
-        .expect(400, "request-invalid", "not-executed");
+        .assert_problem(400, "request-invalid", "not-executed");
     assert_eq!(upstream.executions("k1"), 2);
     // Underscore variants are removed, because the trusted proxy may have passed them on from a
     // client.
@@ -59,7 +53,7 @@ fn header_from_trusted_proxy_identifies_caller() {
                 .header("X_User_Id", "bob")
                 .header("X-User_Id", "bob"),
         )
-        .expect(201, "", "replayed");
+        .assert_replayed(201);
     proxy.send(
         &Req::get("/pay")
             .header("X-User-Id", "alice")
@@ -102,7 +96,7 @@ fn header_from_untrusted_peer_is_removed_on_all_routes() {
     let proxy = proxy_builder(&upstream, false).start();
     proxy
         .send(&as_user("alice"))
-        .expect(400, "caller-unknown", "not-executed");
+        .assert_problem(400, "caller-unknown", "not-executed");
     assert_eq!(upstream.requests().len(), 0);
     for name in ["X-User-Id", "x-user-id", "X_User_Id", "X_USER-ID"] {
         let mut requests = 0;
@@ -153,7 +147,7 @@ fn header_is_removed_from_trailers() {
          Transfer-Encoding: chunked\r\n\r\n2\r\n{}\r\n0\r\nX-Sum: 1\r\nX-User-Id: alice\r\n\
          X_User_Id: alice\r\n\r\n",
     );
-    client.response().expect(201, "", "");
+    client.response().assert_unmarked(201);
     let trailers = upstream.last_request().body.trailers;
     assert_eq!(trailers.len(), 1, "{trailers:?}");
     assert!(trailers[0].0.eq_ignore_ascii_case("x-sum"), "{trailers:?}");

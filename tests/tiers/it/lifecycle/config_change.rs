@@ -93,15 +93,15 @@ fn refused_reload_applies_nothing() {
     let upstream = Upstream::payments();
     let builder = Proxy::builder(&upstream);
     let proxy = builder.start();
-    proxy.send(&order("k")).expect(201, "", "executed");
+    proxy.send(&order("k")).assert_executed(201);
     let error = proxy
         .reload(&builder.defaults(PARTNER).defaults("mismatch_status = 409"))
         .unwrap_err();
     assert!(error.contains("[defaults]: `scope`"), "{error}");
-    proxy.send(&order("k")).expect(201, "", "replayed");
+    proxy.send(&order("k")).assert_replayed(201);
     proxy
         .send(&order("k").body("other"))
-        .expect(422, "key-reused", "mismatch");
+        .assert_problem(422, "key-reused", "mismatch");
 }
 
 #[test]
@@ -109,7 +109,7 @@ fn flag_accepts_one_reload_and_a_restart_needs_none() {
     let upstream = Upstream::payments();
     let builder = Backend::Embedded.proxy(&upstream);
     let proxy = builder.start();
-    proxy.send(&Req::pay("old")).expect(201, "", "executed");
+    proxy.send(&Req::pay("old")).assert_executed(201);
     let webhook = orders(&builder, &["outcome = 'webhook'"]);
 
     let refused = proxy.reload_command(&webhook.toml(), &[]);
@@ -120,7 +120,7 @@ fn flag_accepts_one_reload_and_a_restart_needs_none() {
     assert_eq!(accepted.code, 0, "{accepted:?}");
     assert!(accepted.stderr.contains("route `orders`: `key.per_path`"));
     proxy.wait_event("reloaded");
-    proxy.send(&order("new")).expect(201, "", "executed");
+    proxy.send(&order("new")).assert_executed(201);
 
     let next = orders(&builder, &[PARTNER]);
     proxy.reload(&next).unwrap_err();
@@ -129,8 +129,8 @@ fn flag_accepts_one_reload_and_a_restart_needs_none() {
 
     let proxy = webhook.start();
     assert_eq!(proxy.log_count("record IDs"), 0);
-    proxy.send(&Req::pay("old")).expect(201, "", "replayed");
-    proxy.send(&order("new")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("old")).assert_replayed(201);
+    proxy.send(&order("new")).assert_replayed(201);
     assert_eq!(upstream.executions_total(), 2);
 }
 
@@ -138,10 +138,7 @@ fn flag_accepts_one_reload_and_a_restart_needs_none() {
 fn flag_of_a_reload_never_accepts_store_settings() {
     let upstream = Upstream::payments();
     let builder = Backend::Embedded.proxy(&upstream);
-    builder
-        .start()
-        .send(&order("k"))
-        .expect(201, "", "executed");
+    builder.start().send(&order("k")).assert_executed(201);
 
     for line in [&format!("hash_key = {OTHER:?}"), "namespace = 'two'"] {
         let changed = builder.clone().set("store", line).defaults(PARTNER);
@@ -157,7 +154,7 @@ fn flag_of_a_reload_never_accepts_store_settings() {
 
     let proxy = builder.start();
     assert_eq!(proxy.log_count("record IDs"), 0);
-    proxy.send(&order("k")).expect(201, "", "replayed");
+    proxy.send(&order("k")).assert_replayed(201);
 }
 
 #[test]
@@ -218,7 +215,7 @@ fn only_routes_that_change_an_id_count_as_a_change() {
     orders(&builder, &[])
         .start()
         .send(&order("k"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     let renamed = builder
         .clone()
         .route("name = \"sales\"\npath = \"/orders\"\nkey = { required = true }");
@@ -232,7 +229,7 @@ fn only_routes_that_change_an_id_count_as_a_change() {
             .defaults("unknown = \"retry\""),
     ] {
         let proxy = unchanged.start();
-        proxy.send(&order("k")).expect(201, "", "replayed");
+        proxy.send(&order("k")).assert_replayed(201);
         assert_eq!(proxy.log_count("record IDs"), 0);
     }
     expect_refused(&base, "route `partners`: `scope`");
@@ -252,18 +249,18 @@ fn only_the_immediately_previous_settings_start_without_the_flag() {
     let upstream = Upstream::payments();
     let first = Backend::Embedded.proxy(&upstream);
     let (second, third) = (orders(&first, &[PARTNER]), orders(&first, &["scope = []"]));
-    first.start().send(&order("k")).expect(201, "", "executed");
+    first.start().send(&order("k")).assert_executed(201);
     let accepted = second.clone().flag(ACCEPT_FLAG).start();
     accepted.wait_log_text("accepted by --accept-config-change");
     // The documented cost of the change.
-    accepted.send(&order("k")).expect(201, "", "executed");
+    accepted.send(&order("k")).assert_executed(201);
     drop(accepted);
 
     // Every switch is logged, and a restart with the same settings is not.
     for (builder, warnings) in [(&second, 0), (&first, 1), (&first, 0), (&second, 1)] {
         let proxy = builder.start();
         assert_eq!(proxy.log_count(ROLLBACK), warnings);
-        proxy.send(&order("k")).expect(201, "", "replayed");
+        proxy.send(&order("k")).assert_replayed(201);
     }
     drop(third.flag(ACCEPT_FLAG).start());
     expect_refused(&first, "route `orders`: `scope`");
@@ -283,7 +280,7 @@ fn route_keeps_its_settings_while_it_is_in_shadow_mode() {
     for step in [&shadow, &enforce] {
         proxy.reload(step).unwrap();
     }
-    proxy.send(&order("k")).expect(201, "", "executed");
+    proxy.send(&order("k")).assert_executed(201);
 
     proxy
         .reload(&orders(&builder, &["scope = []", SHADOW]))
@@ -297,10 +294,7 @@ fn route_keeps_its_settings_while_it_is_in_shadow_mode() {
     );
     drop(proxy);
     expect_refused(&changed, "route `orders`: `scope`");
-    enforce
-        .start()
-        .send(&order("k"))
-        .expect(201, "", "replayed");
+    enforce.start().send(&order("k")).assert_replayed(201);
 }
 
 #[test]
@@ -308,7 +302,7 @@ fn route_with_the_default_settings_keeps_them_in_shadow_mode() {
     let upstream = Upstream::payments();
     let builder = Backend::Embedded.proxy(&upstream);
     let (proxy, changed) = (orders(&builder, &[]).start(), orders(&builder, &[PARTNER]));
-    proxy.send(&order("k")).expect(201, "", "executed");
+    proxy.send(&order("k")).assert_executed(201);
     proxy.reload(&orders(&builder, &[PARTNER, SHADOW])).unwrap();
     assert!(
         proxy
@@ -322,7 +316,7 @@ fn route_with_the_default_settings_keeps_them_in_shadow_mode() {
     orders(&builder, &[])
         .start()
         .send(&order("k"))
-        .expect(201, "", "replayed");
+        .assert_replayed(201);
 }
 
 #[test]
@@ -340,7 +334,7 @@ fn route_cannot_return_to_the_default_settings_through_shadow_mode() {
             drop(builder.start());
         }
         let proxy = per_path.clone().flag(ACCEPT_FLAG).start();
-        proxy.send(&order(&key)).expect(201, "", "executed");
+        proxy.send(&order(&key)).assert_executed(201);
         proxy.reload(&orders(&builder, &[SHADOW])).unwrap();
         for changed in [orders(&builder, &[]), builder.clone()] {
             assert!(
@@ -351,7 +345,7 @@ fn route_cannot_return_to_the_default_settings_through_shadow_mode() {
             );
         }
         proxy.reload(&per_path).unwrap();
-        proxy.send(&order(&key)).expect(201, "", "replayed");
+        proxy.send(&order(&key)).assert_replayed(201);
         assert_eq!(upstream.executions(&key), 1);
     }
 }
@@ -361,7 +355,7 @@ fn route_cannot_give_up_its_requests_while_it_enters_shadow_mode() {
     let upstream = Upstream::payments();
     let builder = Backend::Embedded.proxy(&upstream);
     let proxy = orders(&builder, &["key.per_path = true"]).start();
-    proxy.send(&order("k")).expect(201, "", "executed");
+    proxy.send(&order("k")).assert_executed(201);
     // `/orders` would fall to `[defaults]`, which enforces with other IDs.
     let moved = builder.clone().route(&format!(
         "name = 'orders'\npath = '/v2/orders'\nkey.per_path = true\n{SHADOW}"
@@ -372,7 +366,7 @@ fn route_cannot_give_up_its_requests_while_it_enters_shadow_mode() {
             .unwrap_err()
             .contains("route `orders`: `path`")
     );
-    proxy.send(&order("k")).expect(201, "", "replayed");
+    proxy.send(&order("k")).assert_replayed(201);
     drop(proxy);
     expect_refused(&moved, "route `orders`: `path`");
     drop(moved.clone().flag(ACCEPT_FLAG).start());
@@ -422,10 +416,7 @@ fn shadow_only_instance_is_checked_when_it_starts_to_enforce() {
     // Not even the flag makes it write its settings.
     let shadow = changed.clone().defaults(SHADOW).flag(ACCEPT_FLAG);
     drop(shadow.start());
-    builder
-        .start()
-        .send(&order("k"))
-        .expect(201, "", "executed");
+    builder.start().send(&order("k")).assert_executed(201);
     let proxy = shadow.start();
     assert!(
         proxy
@@ -434,7 +425,7 @@ fn shadow_only_instance_is_checked_when_it_starts_to_enforce() {
             .contains("[defaults]: `scope`")
     );
     proxy.reload(&builder).unwrap();
-    proxy.send(&order("k")).expect(201, "", "replayed");
+    proxy.send(&order("k")).assert_replayed(201);
 }
 
 #[test]
@@ -442,10 +433,7 @@ fn hash_key_and_namespace_are_checked_and_the_key_is_not_stored() {
     let upstream = Upstream::payments();
     let plain = Backend::Embedded.proxy(&upstream);
     let builder = with_keys(plain.clone(), &format!("{KEY:?}"));
-    builder
-        .start()
-        .send(&order("k"))
-        .expect(201, "", "executed");
+    builder.start().send(&order("k")).assert_executed(201);
     let log = expect_refused(
         &builder
             .clone()
@@ -472,10 +460,7 @@ fn hash_key_and_namespace_are_checked_and_the_key_is_not_stored() {
         code == 78 && log.contains("`store.encryption_key` requires `store.hash_key`"),
         "{log}"
     );
-    builder
-        .start()
-        .send(&order("k"))
-        .expect(201, "", "replayed");
+    builder.start().send(&order("k")).assert_replayed(201);
 }
 
 #[test]
@@ -492,13 +477,10 @@ fn dropping_the_hash_key_is_never_a_rollback() {
         .flag(ACCEPT_FLAG)
         .start()
         .send(&order("k"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     for _ in 0..3 {
         expect_refused(&plain, "[store]: `hash_key`");
-        encrypted
-            .start()
-            .send(&order("k"))
-            .expect(201, "", "replayed");
+        encrypted.start().send(&order("k")).assert_replayed(201);
     }
     assert_eq!(upstream.executions("k"), 1);
     plain
@@ -524,7 +506,7 @@ fn equal_id_from_another_forward_auth_field_gets_no_replay() {
             .defaults(&before)
             .start()
             .send(&order("k"))
-            .expect(201, "", "executed");
+            .assert_executed(201);
         upstream.set_script(api(br#"{"id":2,"account":1}"#));
         let proxy = builder
             .defaults(&before.replace("/id", "/account"))

@@ -43,9 +43,9 @@ fn a_reload_changes_routes_and_defaults() {
     });
     proxy
         .send(&Req::pay("before").body("{}"))
-        .expect(409, "key-reused", "mismatch");
+        .assert_problem(409, "key-reused", "mismatch");
     // Records survive the reload.
-    proxy.send(&Req::pay("before")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("before")).assert_replayed(201);
 }
 
 #[test]
@@ -132,7 +132,7 @@ fn listener_and_store_changes_require_restart() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
     let address = proxy.address().clone();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     let changed = proxy
         .config
         .clone()
@@ -142,7 +142,7 @@ fn listener_and_store_changes_require_restart() {
     reload_with(&proxy, &changed);
     proxy.wait_log_text("restart");
     assert_eq!(proxy.address(), &address);
-    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("k1")).assert_replayed(201);
 }
 
 #[test]
@@ -174,10 +174,10 @@ fn in_flight_request_keeps_its_upstream() {
     });
     proxy
         .send(&Req::pay("k1"))
-        .expect(409, "in-progress", "in-progress");
+        .assert_problem(409, "in-progress", "in-progress");
     latch.open();
     assert_eq!(
-        running.response().expect(201, "", "executed").text(),
+        running.response().assert_executed(201).text(),
         "from the old one"
     );
     assert_eq!(proxy.send(&Req::pay("k1")).text(), "from the old one");
@@ -191,7 +191,7 @@ fn keep_alive_connections_use_new_config() {
     let mut client = proxy.connect();
     client
         .expect_usable(&Req::post("/required").auth("a"))
-        .expect(201, "", "");
+        .assert_unmarked(201);
     let changed = proxy
         .config
         .clone()
@@ -202,7 +202,7 @@ fn keep_alive_connections_use_new_config() {
     });
     client
         .expect_usable(&Req::post("/required").auth("a"))
-        .expect(400, "key-missing", "not-executed");
+        .assert_problem(400, "key-missing", "not-executed");
 }
 
 #[test]
@@ -253,10 +253,10 @@ fn lease_is_validated_against_active_store_timeout() {
         &shorter.replace("timeout = \"2s\"", "timeout = \"250ms\""),
     );
     proxy.wait_log_text("at least four times `store.timeout`, which stays 2s until a restart");
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     proxy
         .send(&Req::pay("k1").body("other"))
-        .expect(422, "key-reused", "mismatch");
+        .assert_problem(422, "key-reused", "mismatch");
     reload(&proxy, &good);
     proxy.wait_event("reloaded");
 }

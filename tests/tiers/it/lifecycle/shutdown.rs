@@ -28,7 +28,7 @@ fn shutdown_waits_for_execution_after_client_disconnect() {
     latch.open();
     assert_eq!(proxy.wait_exit(DEADLINE), 0);
     proxy.restart();
-    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("k1")).assert_replayed(201);
 }
 
 #[test]
@@ -40,13 +40,13 @@ fn shutdown_waits_for_execution_after_504() {
         .start();
     proxy
         .send(&Req::pay("k1"))
-        .expect(504, "outcome-unknown", "in-progress");
+        .assert_problem(504, "outcome-unknown", "in-progress");
     proxy.sigterm();
     wait_listener_closed(&proxy);
     latch.open();
     assert_eq!(proxy.wait_exit(DEADLINE), 0);
     proxy.restart();
-    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("k1")).assert_replayed(201);
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -77,13 +77,15 @@ fn second_signal_skips_grace_period() {
     proxy.sigterm();
     wait_listener_closed(&proxy);
     proxy.sigterm();
-    running.response().expect(504, "outcome-unknown", "unknown");
+    running
+        .response()
+        .assert_problem(504, "outcome-unknown", "unknown");
     assert_eq!(proxy.wait_exit(DEADLINE), 0);
     latch.open();
     proxy.restart();
     proxy
         .send(&Req::pay("k1"))
-        .expect(409, "outcome-unknown", "unknown");
+        .assert_problem(409, "outcome-unknown", "unknown");
 }
 
 #[test]
@@ -94,8 +96,8 @@ fn shutdown_delay_fails_readiness_but_keeps_serving() {
         .start();
     proxy.sigterm();
     proxy.wait_not_ready();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
-    proxy.send(&Req::get("/")).expect(201, "", "");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
+    proxy.send(&Req::get("/")).assert_unmarked(201);
     assert_eq!(proxy.admin_get("/livez").status, 200);
 
     let mut proxy = Proxy::builder(&upstream)
@@ -115,7 +117,7 @@ fn shutdown_delay_moves_http1_clients_to_new_connections() {
         .start();
     let mut idle = proxy.connect();
     idle.expect_usable(&Req::post("/pay").key("no-caller"))
-        .expect(400, "caller-unknown", "not-executed");
+        .assert_problem(400, "caller-unknown", "not-executed");
     let running = Req::pay("k1").begin(proxy.address());
     upstream.wait_executions(1);
     proxy.sigterm();
@@ -124,10 +126,7 @@ fn shutdown_delay_moves_http1_clients_to_new_connections() {
     idle.send(&Req::pay("k2").bytes());
     for mut client in [running, idle, Req::pay("k3").begin(proxy.address())] {
         assert_eq!(
-            client
-                .response()
-                .expect(201, "", "executed")
-                .header("connection"),
+            client.response().assert_executed(201).header("connection"),
             Some("close")
         );
         client.expect_closed();
@@ -283,7 +282,7 @@ fn waiting_duplicate_gets_a_response_during_shutdown() {
     proxy.sigterm();
     wait_listener_closed(&proxy);
     latch.open();
-    running.response().expect(201, "", "executed");
+    running.response().assert_executed(201);
     // Any of these responses is valid. A dropped connection is not.
     let response = waiting.response();
     assert!(
@@ -349,7 +348,7 @@ fn shutdown_waits_for_stream_that_starts_after_504() {
         .start();
     proxy
         .send(&Req::pay("k1"))
-        .expect(504, "outcome-unknown", "in-progress");
+        .assert_problem(504, "outcome-unknown", "in-progress");
     proxy.sigterm();
     wait_listener_closed(&proxy);
     start_stream.open();

@@ -14,7 +14,7 @@ fn second_process_on_the_same_file_is_rejected() {
         log.contains("records.db"),
         "the message names the file: {log}"
     );
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
 }
 
 #[test]
@@ -24,10 +24,10 @@ fn shadow_instance_starts_on_a_locked_file_and_enforces_only_once_it_is_open() {
         .store("file:records.db")
         .defaults("store_down = \"bypass\"");
     let mut owner = enforcing.start();
-    owner.send(&Req::pay("k1")).expect(201, "", "executed");
+    owner.send(&Req::pay("k1")).assert_executed(201);
     let proxy = enforcing.clone().defaults("mode = \"shadow\"").start();
     proxy.wait_log_text("in use by another process");
-    proxy.send(&Req::pay("k2")).expect(201, "", "");
+    proxy.send(&Req::pay("k2")).assert_unmarked(201);
 
     assert!(
         proxy
@@ -39,7 +39,7 @@ fn shadow_instance_starts_on_a_locked_file_and_enforces_only_once_it_is_open() {
     proxy.wait_until("the reload succeeds", || proxy.reload(&enforcing).is_ok());
     proxy
         .send_until_settled(&Req::pay("k1"))
-        .expect(201, "", "replayed");
+        .assert_replayed(201);
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -53,6 +53,6 @@ fn shadow_instance_starts_on_a_damaged_file_and_does_not_change_it() {
     std::fs::write(&path, &content).unwrap();
     let proxy = config.start();
     proxy.wait_log_text("starting without the store");
-    proxy.send(&Req::pay("k1")).expect(201, "", "");
+    proxy.send(&Req::pay("k1")).assert_unmarked(201);
     assert_eq!(std::fs::read(&path).unwrap(), content);
 }

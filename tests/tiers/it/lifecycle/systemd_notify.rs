@@ -91,7 +91,7 @@ fn assert_lifecycle_messages(manager: &NotifySocket, name: &str) {
         // READY is sent even after a failed reload, because the old config stays active.
         assert!(manager.recv().starts_with("READY=1\n"));
     }
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     proxy.sigterm();
     let stopping = manager.recv();
     assert!(stopping.starts_with("STOPPING=1\n"), "{stopping}");
@@ -147,7 +147,7 @@ fn unreachable_notify_socket_is_only_a_warning() {
     let proxy = Proxy::builder(&upstream)
         .env("NOTIFY_SOCKET", "/nowhere/notify")
         .start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     proxy.wait_log_text("cannot connect to NOTIFY_SOCKET");
     assert_eq!(
         proxy.log_count("cannot connect to NOTIFY_SOCKET"),

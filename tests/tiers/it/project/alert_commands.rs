@@ -32,7 +32,7 @@ fn quoted_commands_succeed_and_delete_no_record() {
             let request = Req::post(&format!("/pay/{status}"))
                 .auth("a")
                 .key(&status.to_string());
-            proxy.send(&request).expect(status, "", expected);
+            proxy.send(&request).assert_marked(status, expected);
         }
     };
     send_all("executed");

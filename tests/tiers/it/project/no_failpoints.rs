@@ -22,11 +22,9 @@ fn default_binary_ignores_failpoint_variables() {
         .env("ONCEGATE_PANIC_AT", "before-claim")
         .env("ONCEGATE_DEFECT", "caller-left-out")
         .start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
-    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
-    proxy
-        .send(&Req::pay("k1").auth("b"))
-        .expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
+    proxy.send(&Req::pay("k1")).assert_replayed(201);
+    proxy.send(&Req::pay("k1").auth("b")).assert_executed(201);
     assert_eq!(upstream.executions("k1"), 2, "one for each caller");
     assert_eq!(proxy.log_count("failpoint"), 0, "{}", proxy.log_text());
     let version = run_cli(&["--version"]).stdout;

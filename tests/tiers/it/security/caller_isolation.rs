@@ -39,9 +39,9 @@ fn ambiguous_caller_and_key_combinations_do_not_collide() {
             .key(key);
         let request = request.header("X-Pair", &index.to_string());
         let first = proxy.send(&request);
-        first.expect(201, "", "executed");
+        first.assert_executed(201);
         bodies.insert(index);
-        proxy.send(&request).expect(201, "", "replayed");
+        proxy.send(&request).assert_replayed(201);
     }
     assert_eq!((bodies.len(), upstream.executions_total()), (12, 12));
 }
@@ -61,11 +61,11 @@ fn guessing_keys_does_not_reveal_other_callers_responses() {
     for key in 0..200 {
         proxy
             .send(&Req::pay(&key.to_string()).auth("victim"))
-            .expect(201, "", "executed");
+            .assert_executed(201);
     }
     for key in 0..250 {
         let response = proxy.send(&Req::pay(&key.to_string()).auth("attacker"));
-        response.expect(201, "", "executed");
+        response.assert_executed(201);
         assert_eq!(response.text(), "Bearer attacker", "key {key}");
     }
     assert_eq!(upstream.executions_total(), 450);
@@ -88,7 +88,7 @@ fn forged_token_for_same_subject_gets_no_replay() {
     );
     proxy
         .send(&Req::pay("k1").auth(&victim))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     let expired = part(r#"{"iss":"idp","sub":"victim","aud":"api","exp":1}"#);
     let audience = part(r#"{"iss":"idp","sub":"victim","aud":"other","exp":4000000000}"#);
     let head = part(r#"{"alg":"ES256"}"#);
@@ -105,7 +105,7 @@ fn forged_token_for_same_subject_gets_no_replay() {
         format!("{head}.{audience}.{}", part("signature")),
     ] {
         let response = proxy.send(&Req::pay("k1").auth(&forged));
-        response.expect(409, "caller-changed", "mismatch");
+        response.assert_problem(409, "caller-changed", "mismatch");
         assert!(
             !response.text().contains("victims") && !response.has_header("x-account"),
             "{response:?}"
@@ -128,11 +128,11 @@ fn rejected_credentials_do_not_reserve_the_key() {
     for _ in 0..3 {
         proxy
             .send(&Req::pay("k1").auth("wrong"))
-            .expect(401, "", "released");
+            .assert_released(401);
     }
     proxy
         .send(&Req::pay("k1").auth("right"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -142,16 +142,14 @@ fn host_variations_never_execute_twice() {
     let proxy = Proxy::builder(&upstream).start();
     proxy
         .send(&Req::pay("k1").host("api.test"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     for same in ["API.test", "api.test:80", "api.test:443", "api.test:"] {
-        proxy
-            .send(&Req::pay("k1").host(same))
-            .expect(201, "", "replayed");
+        proxy.send(&Req::pay("k1").host(same)).assert_replayed(201);
     }
     for other in ["api.test:8080", "api.test.", "evil.test"] {
         proxy
             .send(&Req::pay("k1").host(other))
-            .expect(422, "key-reused", "mismatch");
+            .assert_problem(422, "key-reused", "mismatch");
     }
     assert_eq!(upstream.executions("k1"), 1);
 }

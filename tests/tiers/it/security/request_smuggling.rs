@@ -163,7 +163,7 @@ fn body_left_by_early_response_is_never_parsed_as_a_request() {
         )
         .route("name = \"small\"\npath = \"/small\"\nmax_request_body = \"1KiB\"")
         .start();
-    proxy.send(&Req::pay("first")).expect(201, "", "executed");
+    proxy.send(&Req::pay("first")).assert_executed(201);
     let body: Vec<u8> = format!("\r\n\r\n{SMUGGLED}")
         .bytes()
         .cycle()
@@ -172,7 +172,7 @@ fn body_left_by_early_response_is_never_parsed_as_a_request() {
     let stored_body: Vec<u8> = body.clone();
     proxy
         .send(&Req::pay("stored").body(stored_body.clone()))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     let anonymous = Req::post("/pay").key("k");
     let cases: [(&str, Req, u16); 10] = [
         ("a replay", Req::pay("stored").body(stored_body), 201),
@@ -274,7 +274,7 @@ fn connection_header_cannot_strip_significant_headers() {
     ];
     for name in significant {
         let response = proxy.send(&Req::pay("k1").header("Connection", name));
-        response.expect(400, "request-invalid", "not-executed");
+        response.assert_problem(400, "request-invalid", "not-executed");
     }
     assert_eq!(upstream.requests().len(), 0);
     proxy
@@ -283,7 +283,7 @@ fn connection_header_cannot_strip_significant_headers() {
                 .header("Connection", "X-Other")
                 .header("X-Other", "1"),
         )
-        .expect(201, "", "executed");
+        .assert_executed(201);
     assert_eq!(upstream.last_request().headers("x-other").len(), 0);
 }
 
@@ -308,7 +308,7 @@ fn url_override_headers_do_not_affect_routing() {
         // The header cannot exempt a request from its route.
         proxy
             .send(&Req::post("/pay").header(name, "/health"))
-            .expect(400, "key-missing", "not-executed");
+            .assert_problem(400, "key-missing", "not-executed");
     }
     // `X-Forwarded-*` headers from an untrusted peer are removed.
     for name in [

@@ -195,7 +195,7 @@ fn requests_cannot_forge_log_lines() {
         client.half_close();
         client.read_to_end();
     }
-    proxy.send(&Req::pay("last")).expect(201, "", "executed");
+    proxy.send(&Req::pay("last")).assert_executed(201);
     proxy.sigterm();
     assert_eq!(proxy.wait_exit(DEADLINE), 0);
     let log = proxy.log_text();

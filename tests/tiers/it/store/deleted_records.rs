@@ -39,7 +39,7 @@ fn fill(configure: impl FnOnce(ProxyBuilder) -> ProxyBuilder) -> Proxy {
             for path in ["/gone", "/kept"] {
                 proxy
                     .send(&Req::post(path).auth("a").key(&format!("{path}{index}")))
-                    .expect(201, "", "executed");
+                    .assert_executed(201);
             }
         }
     });

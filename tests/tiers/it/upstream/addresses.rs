@@ -21,7 +21,7 @@ fn pay(proxy: &Proxy, prefix: &str, count: usize) {
     for number in 0..count {
         proxy
             .send(&Req::pay(&format!("{prefix}{number}")))
-            .expect(201, "", "executed");
+            .assert_executed(201);
     }
 }
 
@@ -44,7 +44,7 @@ fn requests_are_spread_over_pooled_connections() {
             .iter()
             .all(|upstream| upstream.requests().iter().any(|request| request.is_reused))
     );
-    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("k1")).assert_replayed(201);
     for _ in 0..4 {
         proxy.send(&Req::get("/"));
     }
@@ -227,10 +227,10 @@ fn key_is_released_if_all_instances_are_down() {
     second.stop();
     proxy
         .send(&Req::pay("k"))
-        .expect(502, "upstream-unreachable", "not-executed");
+        .assert_problem(502, "upstream-unreachable", "not-executed");
     // No delay applies, because there is no reachable address to prefer.
     second.restart();
-    proxy.send(&Req::pay("k")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k")).assert_executed(201);
     assert_eq!(
         (first.executions_total(), second.executions_total()),
         (0, 1)

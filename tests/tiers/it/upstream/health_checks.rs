@@ -131,12 +131,12 @@ fn queue<const N: usize>(proxy: &Proxy, requests: [Req; N]) -> [Client; N] {
 
 #[track_caller]
 fn expect_executed(client: &mut Client) {
-    client.response().expect(201, "", "executed");
+    client.response().assert_executed(201);
 }
 
 #[track_caller]
 fn expect_unreachable(response: &Response) {
-    response.expect(502, "upstream-unreachable", "not-executed");
+    response.assert_problem(502, "upstream-unreachable", "not-executed");
     assert_eq!(response.header("retry-after"), Some("1"));
 }
 
@@ -170,7 +170,7 @@ fn with_forward_auth(builder: ProxyBuilder) -> ProxyBuilder {
 fn without_health_uri_nothing_is_checked_and_nothing_waits() {
     let api = Api::start(503, pay);
     let proxy = Proxy::builder(&api.upstream).start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
 
     api.upstream.stop();
     expect_unreachable(&proxy.send(&Req::pay("k2")));
@@ -230,7 +230,7 @@ fn url_may_have_the_port_of_any_address() {
     let builder = apis[0].builder().set("upstream", &urls(&apis));
 
     let proxy = builder.set("upstream", &uri).start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
 }
 
 #[test]
@@ -258,12 +258,12 @@ fn doctor_and_report_warn_unless_the_check_gets_a_2xx() {
 fn request_whose_connection_is_refused_waits_for_the_restart() {
     let api = Api::start(200, pay);
     let proxy = api.builder().start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
 
     api.upstream.stop();
     let [mut waiter] = queue(&proxy, [Req::pay("k2")]);
     proxy.wait_event(DOWN);
-    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("k1")).assert_replayed(201);
 
     api.upstream.restart();
     expect_executed(&mut waiter);
@@ -307,7 +307,7 @@ fn key_stays_free_when_time_runs_out() {
 
     api.upstream.restart();
     api.set_health(200, &proxy);
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     assert_eq!(api.payments(), ["k1"]);
 }
 
@@ -323,8 +323,8 @@ fn stranger_who_provokes_500s_stops_nobody() {
     for number in 0..50 {
         let key = format!("k{number}");
         let attack = Req::post("/bug").key(&key).auth("stranger");
-        proxy.send(&attack).expect(500, "", "executed");
-        proxy.send(&Req::pay(&key)).expect(201, "", "executed");
+        proxy.send(&attack).assert_executed(500);
+        proxy.send(&Req::pay(&key)).assert_executed(201);
     }
 
     assert_eq!(api.upstream.executions_total(), 50);
@@ -340,7 +340,7 @@ fn broken_health_path_does_not_stop_a_working_api() {
     proxy.wait_event(DOWN);
 
     for key in ["trial", "k1", "k2"] {
-        proxy.send(&Req::pay(key)).expect(201, "", "executed");
+        proxy.send(&Req::pay(key)).assert_executed(201);
     }
     assert_eq!(api.payments(), ["trial", "k1", "k2"]);
     assert_eq!(
@@ -365,7 +365,7 @@ fn slow_check_runs_alone_and_its_late_answer_counts() {
     let builder = api.builder().set("upstream", "health_uri = '/slow'");
     let proxy = builder.start();
 
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     let notes = &report::fetch(&proxy)["notes"];
     assert_eq!(report::kinds(notes), ["health-check"]);
     assert!(notes.to_string().contains("takes over 2s"), "{notes}");
@@ -395,7 +395,7 @@ fn check_that_hangs_after_a_restart_does_not_prevent_a_trial() {
 
     api.upstream.restart();
     proxy.wait_until("a trial", || proxy.send(&Req::pay("trial")).status == 201);
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
 
     assert_eq!(api.payments(), ["trial", "k1"]);
     assert_eq!(api.requests_to("/hang").len(), 1);
@@ -411,7 +411,7 @@ fn trial_overrules_every_address_whose_check_gets_the_same_status() {
 
     for number in 0..9 {
         let key = format!("k{number}");
-        proxy.send(&Req::pay(&key)).expect(201, "", "executed");
+        proxy.send(&Req::pay(&key)).assert_executed(201);
     }
 
     let mut executions = apis.each_ref().map(|api| api.upstream.executions_total());
@@ -429,13 +429,13 @@ fn broken_address_goes_down_again_once_the_check_of_another_passes() {
     let builder = working.builder().set("upstream", &urls(&apis));
     let proxy = builder.set("upstream", "try_duration = '0s'").start();
     proxy.wait_until("both checks", || proxy.log_count(DOWN) == 2);
-    proxy.send(&Req::pay("trial")).expect(201, "", "executed");
+    proxy.send(&Req::pay("trial")).assert_executed(201);
 
     working.health.store(200, SeqCst);
     proxy.wait_until("the end of the overruling", || proxy.log_count(DOWN) == 3);
 
     for key in ["k1", "k2", "k3", "k4"] {
-        proxy.send(&Req::pay(key)).expect(201, "", "executed");
+        proxy.send(&Req::pay(key)).assert_executed(201);
     }
     assert_eq!((working.payments().len(), broken.payments().len()), (5, 0));
 }
@@ -449,7 +449,7 @@ fn stored_redirect_is_a_successful_trial() {
     proxy.wait_event(DOWN);
 
     for key in ["trial", "k1", "k2"] {
-        proxy.send(&Req::pay(key)).expect(303, "", "executed");
+        proxy.send(&Req::pay(key)).assert_executed(303);
     }
     assert_eq!(api.payments(), ["trial", "k1", "k2"]);
 }
@@ -465,11 +465,11 @@ fn stranger_whose_keys_are_released_uses_up_no_trial() {
 
     for key in ["s1", "s2", "s3"] {
         let attack = Req::post("/admin").key(key).auth("stranger");
-        proxy.send(&attack).expect(401, "", "released");
+        proxy.send(&attack).assert_released(401);
     }
     assert!(is_down(&proxy));
 
-    proxy.send(&Req::pay("trial")).expect(201, "", "executed");
+    proxy.send(&Req::pay("trial")).assert_executed(201);
     assert_eq!(api.payments(), ["s1", "s2", "s3", "trial"]);
 }
 
@@ -502,7 +502,7 @@ fn address_that_drops_packets_is_down_and_prevents_no_trial() {
     proxy.wait_until("both checks", || proxy.log_count(DOWN) == 2);
 
     for key in ["trial", "k1", "k2"] {
-        proxy.send(&Req::pay(key)).expect(201, "", "executed");
+        proxy.send(&Req::pay(key)).assert_executed(201);
     }
     assert_eq!(api.payments(), ["trial", "k1", "k2"]);
 }
@@ -565,7 +565,7 @@ fn trial_that_gets_a_client_error_leaves_the_address_down() {
     let proxy = api.builder().set("upstream", "try_duration = '0s'").start();
     proxy.wait_event(DOWN);
 
-    proxy.send(&Req::pay("trial")).expect(400, "", "executed");
+    proxy.send(&Req::pay("trial")).assert_executed(400);
     assert!(is_down(&proxy));
     assert_eq!(api.payments(), ["trial"]);
 }
@@ -585,12 +585,12 @@ fn trial_is_neither_a_takeover_nor_used_up_by_a_denied_lookup() {
     let send = |key, user| proxy.send(&Req::post("/pay").key(key).auth(user));
 
     api.set_health(200, &proxy);
-    send("lost", "alice").expect(502, "outcome-unknown", "unknown");
+    send("lost", "alice").assert_problem(502, "outcome-unknown", "unknown");
     api.set_health(500, &proxy);
 
-    send("lost", "alice").expect(409, "outcome-unknown", "unknown");
-    send("denied", "stranger").expect(401, "", "not-executed");
-    send("trial", "bob").expect(201, "", "executed");
+    send("lost", "alice").assert_problem(409, "outcome-unknown", "unknown");
+    send("denied", "stranger").assert_marked(401, "not-executed");
+    send("trial", "bob").assert_executed(201);
     assert_eq!(api.payments(), ["lost", "trial"]);
 }
 
@@ -604,7 +604,7 @@ fn address_that_is_down_gets_only_unprotected_requests_and_only_if_all_are_down(
         .start();
 
     for key in ["k1", "k2", "k3", "k4"] {
-        proxy.send(&Req::pay(key)).expect(201, "", "executed");
+        proxy.send(&Req::pay(key)).assert_executed(201);
         proxy.send(&Req::get("/page"));
     }
     assert_eq!(up.upstream.executions_total(), 8);
@@ -674,7 +674,9 @@ fn max_executions_applies_after_the_wait_and_only_to_its_route() {
     let [mut excess, mut payment] = queue(&proxy, [export("e2"), Req::pay("k1")]);
     api.set_health(200, &proxy);
 
-    excess.response().expect(503, "overloaded", "not-executed");
+    excess
+        .response()
+        .assert_problem(503, "overloaded", "not-executed");
     expect_executed(&mut payment);
 
     latch.open();
@@ -692,7 +694,7 @@ fn kill_during_the_wait_leaves_no_record() {
     api.health.store(200, SeqCst);
     proxy.restart();
 
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     assert_eq!(api.payments(), ["k1"]);
 }
 
@@ -704,7 +706,9 @@ fn shutdown_answers_the_waiters() {
 
     proxy.sigterm();
 
-    waiter.response().expect(503, "draining", "not-executed");
+    waiter
+        .response()
+        .assert_problem(503, "draining", "not-executed");
     assert!(api.payments().is_empty());
 }
 
@@ -807,7 +811,7 @@ fn probe_that_got_404_just_before_the_wait_is_repeated() {
         let proxy = with_probe(with_verified_callers(api.builder()), "1s").start();
         proxy
             .send(&payment("k1"))
-            .expect(502, "outcome-unknown", "unknown");
+            .assert_problem(502, "outcome-unknown", "unknown");
 
         wait_until_settled(std::slice::from_ref(&api), &proxy, &payment("k1"));
 
@@ -830,7 +834,7 @@ fn probe_that_got_404_just_before_the_wait_is_repeated() {
         api.set_handler(|exchange| exchange.respond(200, &[], b"paid"));
         api.set_health(200, &proxy);
         latch.open();
-        waiter.response().expect(200, "", "replayed");
+        waiter.response().assert_replayed(200);
         assert_eq!(api.requests_to("/payments/").len(), probes + 1);
         assert_eq!(api.payments(), ["k1"]);
     }
@@ -848,7 +852,7 @@ fn with_settled_outcomes(apis: &[Api; 2], urls: &str, has_check: bool, keys: &[&
 
     for key in keys {
         let response = proxy.send(&Req::pay(key));
-        response.expect(502, "outcome-unknown", "unknown");
+        response.assert_problem(502, "outcome-unknown", "unknown");
     }
     for key in keys {
         wait_until_settled(apis, &proxy, &Req::pay(key));
@@ -915,7 +919,7 @@ fn probe_is_repeated_if_its_address_accepts_nothing_more() {
         let retry = Req::pay("k1")
             .without("idempotency-key")
             .header("Idempotency-Key", key);
-        proxy.send(&retry).expect(200, "", "replayed");
+        proxy.send(&retry).assert_replayed(200);
         assert_eq!(apis.iter().flat_map(Api::payments).count(), 1);
     }
 }
@@ -931,7 +935,7 @@ fn verdict_does_not_outlast_an_outage_before_the_retry_is_sent() {
     let proxy = with_probe(builder, "1s").start();
     proxy
         .send(&Req::pay("k1"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     wait_until_settled(std::slice::from_ref(&api), &proxy, &Req::pay("k1"));
 
     let (probe_latch, other_latch) = (Latch::new(), Latch::new());
@@ -962,7 +966,7 @@ fn verdict_does_not_outlast_an_outage_before_the_retry_is_sent() {
     api.set_health(200, &proxy);
     other_latch.open();
 
-    retry.response().expect(200, "", "replayed");
+    retry.response().assert_replayed(200);
     assert_eq!(api.payments(), ["k1", "other"]);
 }
 
@@ -973,13 +977,13 @@ fn lookups_wait_too() {
     for configure in [authorizing, with_forward_auth] {
         let api = Api::start(200, identify_or_pay);
         let proxy = configure(api.builder()).start();
-        proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+        proxy.send(&Req::pay("k1")).assert_executed(201);
 
         api.upstream.stop();
         let [mut retry, mut new] = queue(&proxy, ["k1", "k2"].map(Req::pay));
         api.upstream.restart();
 
-        retry.response().expect(201, "", "replayed");
+        retry.response().assert_replayed(201);
         expect_executed(&mut new);
         assert_eq!(api.payments(), ["k1", "k2"]);
     }

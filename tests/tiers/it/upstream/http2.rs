@@ -37,10 +37,10 @@ fn assert_unknown(proxy: &Proxy, upstream: &FrameUpstream, key: &str) {
     let before = upstream.executions();
     proxy
         .send(&Req::pay(key))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     proxy
         .send(&Req::pay(key))
-        .expect(409, "outcome-unknown", "unknown");
+        .assert_problem(409, "outcome-unknown", "unknown");
     assert_eq!(upstream.executions(), before + 1, "{key}");
 }
 
@@ -54,8 +54,8 @@ fn refused_stream_is_retried_once_on_a_new_connection() {
         }
     });
     let proxy = proxy_builder(&upstream).start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
-    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
+    proxy.send(&Req::pay("k1")).assert_replayed(201);
     assert_eq!(
         (
             upstream.requests(),
@@ -69,10 +69,10 @@ fn refused_stream_is_retried_once_on_a_new_connection() {
     let before = upstream.requests();
     proxy
         .send(&Req::pay("k2"))
-        .expect(502, "upstream-unreachable", "not-executed");
+        .assert_problem(502, "upstream-unreachable", "not-executed");
     assert_eq!(upstream.requests(), before + 2);
     upstream.set(|peer, stream| peer.pay(stream));
-    proxy.send(&Req::pay("k2")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k2")).assert_executed(201);
     assert_eq!(upstream.executions(), 2);
 }
 
@@ -95,11 +95,11 @@ fn stream_refused_after_a_504_is_retried_and_its_response_is_stored() {
         .start();
     proxy
         .send(&Req::pay("k1"))
-        .expect(504, "outcome-unknown", "in-progress");
+        .assert_problem(504, "outcome-unknown", "in-progress");
     latch.open();
     proxy
         .send_until_not(&Req::pay("k1"), "in-progress")
-        .expect(201, "", "replayed");
+        .assert_replayed(201);
     assert_eq!((upstream.requests(), upstream.executions()), (2, 1));
 }
 
@@ -116,13 +116,13 @@ fn only_a_request_that_fails_after_a_goaway_is_a_warning() {
     let proxy = builder.start();
     for number in 0..10 {
         let request = Req::pay(&format!("k{number}"));
-        proxy.send(&request).expect(201, "", "executed");
+        proxy.send(&request).assert_executed(201);
     }
     assert_eq!((upstream.requests(), upstream.executions()), (19, 10));
 
     upstream.set(|peer, stream| peer.reset(stream, REFUSED_STREAM));
     let refused = proxy.send(&Req::pay("refused"));
-    refused.expect(502, "upstream-unreachable", "not-executed");
+    refused.assert_problem(502, "upstream-unreachable", "not-executed");
 
     // The access log line of the last request follows all warnings.
     proxy.wait_log_text("upstream-unreachable");
@@ -141,7 +141,7 @@ fn goaway_allows_retry_only_above_last_stream_id() {
         }
     });
     let proxy = proxy_builder(&upstream).start();
-    proxy.send(&Req::pay("above")).expect(201, "", "executed");
+    proxy.send(&Req::pay("above")).assert_executed(201);
     assert_eq!((upstream.requests(), upstream.executions()), (2, 1));
     // The error code makes no difference.
     let attempts = AtomicUsize::new(0);
@@ -153,7 +153,7 @@ fn goaway_allows_retry_only_above_last_stream_id() {
         }
     });
     let fresh = proxy_builder(&upstream).start();
-    fresh.send(&Req::pay("calm")).expect(201, "", "executed");
+    fresh.send(&Req::pay("calm")).assert_executed(201);
     assert_eq!(upstream.executions(), 2);
     // A stream equal to the last stream ID may have executed.
     upstream.set(|peer, stream| {
@@ -167,11 +167,9 @@ fn goaway_allows_retry_only_above_last_stream_id() {
         peer.go_away(stream, NO_ERROR);
         peer.pay(stream);
     });
-    proxy
-        .send(&Req::pay("completed"))
-        .expect(201, "", "executed");
+    proxy.send(&Req::pay("completed")).assert_executed(201);
     upstream.set(|peer, stream| peer.pay(stream));
-    proxy.send(&Req::pay("after")).expect(201, "", "executed");
+    proxy.send(&Req::pay("after")).assert_executed(201);
 }
 
 #[test]
@@ -212,8 +210,12 @@ fn other_resets_and_disconnects_are_unknown_outcomes() {
     let mut second = Req::pay("in flight 2").begin(proxy.address());
     latch.wait_for_waiters(1);
     latch.open();
-    first.response().expect(502, "outcome-unknown", "unknown");
-    second.response().expect(502, "outcome-unknown", "unknown");
+    first
+        .response()
+        .assert_problem(502, "outcome-unknown", "unknown");
+    second
+        .response()
+        .assert_problem(502, "outcome-unknown", "unknown");
     assert_eq!(upstream.executions(), before + 2);
 }
 
@@ -224,12 +226,12 @@ fn reset_affects_only_incomplete_responses() {
         peer.reset(stream, NO_ERROR);
     });
     let proxy = proxy_builder(&upstream).start();
-    proxy.send(&Req::pay("whole")).expect(201, "", "executed");
+    proxy.send(&Req::pay("whole")).assert_executed(201);
     upstream.set(|peer, stream| {
         peer.execute();
         peer.head(stream, true);
     });
-    proxy.send(&Req::pay("empty")).expect(201, "", "executed");
+    proxy.send(&Req::pay("empty")).assert_executed(201);
     upstream.set(|peer, stream| {
         peer.execute();
         peer.head(stream, false);
@@ -237,11 +239,11 @@ fn reset_affects_only_incomplete_responses() {
         peer.reset(stream, INTERNAL_ERROR);
     });
     let first = proxy.send(&Req::pay("half"));
-    first.expect(502, "response-not-stored", "executed");
+    first.assert_problem(502, "response-not-stored", "executed");
     assert_eq!(first.json()["original_status"], 201);
     proxy
         .send(&Req::pay("half"))
-        .expect(409, "response-not-stored", "executed");
+        .assert_problem(409, "response-not-stored", "executed");
     assert_eq!(upstream.executions(), 3);
     // After an early response, the upstream may stop the upload with `NO_ERROR` (RFC 9113 §8.1).
     let upstream = FrameUpstream::with_zero_window(|peer, stream| {
@@ -251,12 +253,9 @@ fn reset_affects_only_incomplete_responses() {
         peer.reset(stream, NO_ERROR);
     });
     let proxy = proxy_builder(&upstream).start();
-    proxy.send(&Req::pay("early")).expect(201, "", "executed");
+    proxy.send(&Req::pay("early")).assert_executed(201);
     assert_eq!(
-        proxy
-            .send(&Req::pay("early"))
-            .expect(201, "", "replayed")
-            .text(),
+        proxy.send(&Req::pay("early")).assert_replayed(201).text(),
         "paid"
     );
     let unprotected = proxy.send(&Req::post("/up").body("upload"));
@@ -302,7 +301,7 @@ fn response_truncated_with_no_error_is_incomplete() {
             );
             proxy
                 .send(&Req::pay("k1"))
-                .expect(409, "response-not-stored", "executed");
+                .assert_problem(409, "response-not-stored", "executed");
             assert_eq!(upstream.executions(), 1, "{description}");
             // An HTTP/1.1 client can detect the truncation unless it has already received
             // `Content-Length` bytes.
@@ -418,7 +417,7 @@ fn outcome_when_only_request_headers_were_sent() {
             // The proxy retries once on a new connection, then releases the key.
             proxy
                 .send(&Req::pay(key))
-                .expect(502, "upstream-unreachable", "not-executed");
+                .assert_problem(502, "upstream-unreachable", "not-executed");
             assert_eq!(
                 (upstream.requests(), upstream.connections()),
                 (2, 2),
@@ -426,15 +425,15 @@ fn outcome_when_only_request_headers_were_sent() {
             );
             proxy
                 .send(&Req::pay(key))
-                .expect(502, "upstream-unreachable", "not-executed");
+                .assert_problem(502, "upstream-unreachable", "not-executed");
             assert_eq!(upstream.requests(), 4, "{key}");
         } else {
             proxy
                 .send(&Req::pay(key))
-                .expect(502, "outcome-unknown", "unknown");
+                .assert_problem(502, "outcome-unknown", "unknown");
             proxy
                 .send(&Req::pay(key))
-                .expect(409, "outcome-unknown", "unknown");
+                .assert_problem(409, "outcome-unknown", "unknown");
             assert_eq!(upstream.requests(), 1, "{key}");
         }
     }
@@ -445,8 +444,8 @@ fn outcome_when_only_request_headers_were_sent() {
         peer.reset(stream, NO_ERROR);
     });
     let proxy = proxy_builder(&upstream).start();
-    proxy.send(&Req::pay("early")).expect(422, "", "executed");
-    proxy.send(&Req::pay("early")).expect(422, "", "replayed");
+    proxy.send(&Req::pay("early")).assert_executed(422);
+    proxy.send(&Req::pay("early")).assert_replayed(422);
     assert_eq!(upstream.requests(), 1);
 }
 
@@ -465,8 +464,8 @@ fn goaway_between_two_streams_executes_each_once() {
     let mut below = Req::pay("below").begin(proxy.address());
     upstream.wait_requests(1);
     let mut above = Req::pay("above").begin(proxy.address());
-    below.response().expect(201, "", "executed");
-    above.response().expect(201, "", "executed");
+    below.response().assert_executed(201);
+    above.response().assert_executed(201);
     assert_eq!(
         (
             upstream.requests(),
@@ -475,8 +474,8 @@ fn goaway_between_two_streams_executes_each_once() {
         ),
         (3, 2, 2)
     );
-    proxy.send(&Req::pay("below")).expect(201, "", "replayed");
-    proxy.send(&Req::pay("above")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("below")).assert_replayed(201);
+    proxy.send(&Req::pay("above")).assert_replayed(201);
 }
 
 #[test]
@@ -533,7 +532,7 @@ fn malformed_response_is_an_unknown_outcome() {
         );
         proxy
             .send(&Req::pay(key))
-            .expect(409, "outcome-unknown", "unknown");
+            .assert_problem(409, "outcome-unknown", "unknown");
         assert_eq!(upstream.executions(), before + 1, "{key}");
     }
     // An interim response is skipped.
@@ -541,8 +540,8 @@ fn malformed_response_is_an_unknown_outcome() {
         peer.head_with(stream, "103", &[], false);
         peer.pay(stream);
     });
-    proxy.send(&Req::pay("hints")).expect(201, "", "executed");
-    proxy.send(&Req::pay("hints")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("hints")).assert_executed(201);
+    proxy.send(&Req::pay("hints")).assert_replayed(201);
 }
 
 #[test]
@@ -620,14 +619,14 @@ fn response_after_timeout_is_stored() {
         .start();
     proxy
         .send(&Req::pay("k1"))
-        .expect(504, "outcome-unknown", "in-progress");
+        .assert_problem(504, "outcome-unknown", "in-progress");
     proxy
         .send(&Req::pay("k1"))
-        .expect(409, "in-progress", "in-progress");
+        .assert_problem(409, "in-progress", "in-progress");
     latch.open();
     proxy
         .send_until_not(&Req::pay("k1"), "in-progress")
-        .expect(201, "", "replayed");
+        .assert_replayed(201);
     assert_eq!(upstream.executions(), 1);
 }
 
@@ -639,7 +638,7 @@ fn http_1_upstream_receives_no_request_when_h2_is_required() {
         .start();
     proxy
         .send(&Req::pay("k1"))
-        .expect(502, "upstream-unreachable", "not-executed");
+        .assert_problem(502, "upstream-unreachable", "not-executed");
     proxy.wait_log_text("does not support HTTP/2");
     // The upstream parses the preface as requests, but receives nothing else.
     assert!(
@@ -659,13 +658,10 @@ fn http_1_upstream_receives_no_request_when_h2_is_required() {
     let h2_only = builder.clone().set("upstream", "http = \"2\"").start();
     h2_only
         .send(&Req::pay("k1"))
-        .expect(502, "upstream-unreachable", "not-executed");
+        .assert_problem(502, "upstream-unreachable", "not-executed");
     assert_eq!(upstream.executions_total(), 0);
     // By default, ALPN selects the protocol.
-    builder
-        .start()
-        .send(&Req::pay("k1"))
-        .expect(201, "", "executed");
+    builder.start().send(&Req::pay("k1")).assert_executed(201);
 }
 
 #[test]
@@ -681,17 +677,13 @@ fn unresponsive_connection_gets_no_new_requests() {
     let proxy = proxy_builder(&upstream)
         .set("upstream", "idle_reuse = \"1s\"")
         .start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     let hanging = Req::pay("hangs").begin(proxy.address());
     upstream.wait_requests(2);
     let mut client = proxy.connect();
     assert!(client.is_silent_for(Duration::from_millis(1300)));
-    client
-        .expect_usable(&Req::pay("k2"))
-        .expect(201, "", "executed");
-    client
-        .expect_usable(&Req::pay("k3"))
-        .expect(201, "", "executed");
+    client.expect_usable(&Req::pay("k2")).assert_executed(201);
+    client.expect_usable(&Req::pay("k3")).assert_executed(201);
     assert_eq!(upstream.connections(), 2);
     drop(hanging);
 }
@@ -779,7 +771,7 @@ fn request_headers_are_translated_to_h2() {
         .header("X-Hop", "1")
         .header("TE", "trailers, deflate")
         .header("Cookie", "a=1; b=2");
-    proxy.send(&request).expect(201, "", "executed");
+    proxy.send(&request).assert_executed(201);
     let mut h2 = H2Client::connect(proxy.address());
     h2.send(
         H2Client::request("GET", "/a%2Fb//c?x")

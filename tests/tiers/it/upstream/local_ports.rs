@@ -80,8 +80,8 @@ fn upstream_that_responds_first_can_read_the_body_after_the_close() {
     let proxy = remote_without_reuse(upstream.address()).start();
 
     let request = Req::pay("early").body(vec![b'x'; 150_000]);
-    proxy.send(&request).expect(202, "", "executed");
-    proxy.send(&request).expect(202, "", "replayed");
+    proxy.send(&request).assert_executed(202);
+    proxy.send(&request).assert_replayed(202);
 
     latch.open();
     upstream.wait_executions(1);

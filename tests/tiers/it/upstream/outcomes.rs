@@ -31,8 +31,8 @@ fn connection_closed_on_accept_has_consistent_outcome() {
     // The outcome depends on whether any bytes were written before the close. The retry must be
     // consistent with it.
     match first.idempotency_status() {
-        "not-executed" => retry.expect(201, "", "executed"),
-        "unknown" => retry.expect(409, "outcome-unknown", "unknown"),
+        "not-executed" => retry.assert_executed(201),
+        "unknown" => retry.assert_problem(409, "outcome-unknown", "unknown"),
         other => panic!("{other}"),
     };
 }
@@ -46,16 +46,16 @@ fn unprotected_request_errors_have_no_idempotency_status() {
     upstream.set_script(Script::on_request(|exchange| exchange.read_to_end()));
     proxy
         .send(&Req::get("/slow"))
-        .expect(504, "upstream-timeout", "");
+        .assert_unmarked_problem(504, "upstream-timeout");
     // The timeout cancels an unprotected request.
     upstream.wait_closed(0);
     upstream.stop();
     proxy
         .send(&Req::get("/refused"))
-        .expect(502, "upstream-unreachable", "");
+        .assert_unmarked_problem(502, "upstream-unreachable");
     proxy
         .send(&Req::post("/refused"))
-        .expect(502, "upstream-unreachable", "");
+        .assert_unmarked_problem(502, "upstream-unreachable");
 }
 
 #[test]
@@ -74,19 +74,19 @@ fn route_can_lengthen_the_response_timeout() {
     upstream.wait_requests(3);
     proxy
         .send(&Req::get("/other"))
-        .expect(504, "upstream-timeout", "");
+        .assert_unmarked_problem(504, "upstream-timeout");
     proxy
         .send(&Req::pay("other"))
-        .expect(504, "outcome-unknown", "in-progress");
+        .assert_problem(504, "outcome-unknown", "in-progress");
     assert!(
         clients[0].is_silent_for(Duration::from_millis(1200)),
         "`idle_timeout` must not end the wait"
     );
     latch.open();
     for (client, status) in clients.iter_mut().zip(["executed", "", ""]) {
-        client.response().expect(201, "", status);
+        client.response().assert_marked(201, status);
     }
-    proxy.send(&keyed).expect(201, "", "replayed");
+    proxy.send(&keyed).assert_replayed(201);
     assert_eq!(upstream.executions("k"), 1);
 }
 
@@ -98,18 +98,18 @@ fn route_can_shorten_the_response_timeout() {
         .start();
     proxy
         .send(&Req::post("/unkeyed"))
-        .expect(504, "upstream-timeout", "");
+        .assert_unmarked_problem(504, "upstream-timeout");
     let response = proxy.send(&Req::pay("k"));
     assert_eq!(
         response
-            .expect(504, "outcome-unknown", "in-progress")
+            .assert_problem(504, "outcome-unknown", "in-progress")
             .header("retry-after"),
         Some("1")
     );
     latch.open();
     proxy
         .send_until_settled(&Req::pay("k"))
-        .expect(201, "", "replayed");
+        .assert_replayed(201);
     assert_eq!(upstream.executions("k"), 1);
 }
 
@@ -149,7 +149,7 @@ fn recorded_stream_outlives_max_execution() {
     );
     proxy
         .send_until_not(&Req::pay("long"), "in-progress")
-        .expect(409, "response-not-stored", "executed");
+        .assert_problem(409, "response-not-stored", "executed");
     proxy.wait_until("the recording is freed", || body_memory(&proxy) == 0.0);
     latch.open();
     client.read_until(b"data: 2\n\n");
@@ -199,7 +199,7 @@ fn responses_over_memory_limit_are_streamed_unstored() {
     latch.open();
     for client in &mut clients {
         let response = client.response();
-        response.expect(201, "", "executed");
+        response.assert_executed(201);
         assert_eq!((response.body.len(), response.complete), (700_000, true));
     }
     drop(clients);
@@ -207,8 +207,8 @@ fn responses_over_memory_limit_are_streamed_unstored() {
         let key = format!("k{index}");
         let retry = proxy.send_until_not(&Req::pay(&key), "overloaded");
         match retry.status {
-            201 => drop(retry.expect(201, "", "replayed")),
-            _ => drop(retry.expect(409, "response-not-stored", "executed")),
+            201 => drop(retry.assert_replayed(201)),
+            _ => drop(retry.assert_problem(409, "response-not-stored", "executed")),
         }
         assert_eq!(upstream.executions(&key), 1);
     }
@@ -233,7 +233,7 @@ fn partially_written_head_is_an_unknown_outcome() {
     for expected in [LOST, HELD] {
         proxy
             .send(&request)
-            .expect(expected.0, expected.1, expected.2);
+            .assert_summary(expected.0, expected.1, expected.2);
     }
     assert_eq!(upstream.executions_total(), 1);
 }

@@ -16,8 +16,8 @@ const LOST: &str = "a request was lost on a reused connection";
 #[track_caller]
 fn pay_on_new_connections(proxy: &Proxy, upstream: &Upstream, name: &str) {
     let target = format!("/{name}");
-    proxy.send(&Req::pay(name)).expect(201, "", "executed");
-    proxy.send(&Req::post(&target)).expect(201, "", "");
+    proxy.send(&Req::pay(name)).assert_executed(201);
+    proxy.send(&Req::post(&target)).assert_unmarked(201);
     for operation in [name, &target] {
         let received = upstream
             .requests()
@@ -85,7 +85,7 @@ fn zero_closes_every_connection() {
     parallel(8, |client| {
         for number in 0..10 {
             pay_on_new_connections(&proxy, &upstream, &format!("k{client}-{number}"));
-            proxy.send(&Req::get("/")).expect(201, "", "");
+            proxy.send(&Req::get("/")).assert_unmarked(201);
         }
     });
     assert_eq!(upstream.connections(), 240);
@@ -107,7 +107,7 @@ fn connection_is_reused_only_within_half_of_idle_reuse_or_of_the_announced_time(
             .start();
         proxy.send_until_reused(&upstream, Req::pay);
         assert!(proxy.connect().is_silent_for(Duration::from_millis(idle)));
-        proxy.send(&Req::pay("late")).expect(201, "", "executed");
+        proxy.send(&Req::pay("late")).assert_executed(201);
         assert!(!upstream.last_request().is_reused);
         // An expired connection must not occupy one of the upstream's workers.
         (0..upstream.connections()).for_each(|index| upstream.wait_closed(index));
@@ -132,7 +132,7 @@ fn request_lost_on_a_reused_connection_is_logged_and_pauses_reuse() {
         proxy
             .send_until_reused(&upstream, request)
             .1
-            .expect(502, problem, status);
+            .assert_summary(502, problem, status);
         proxy.wait_log_text(r#"upstream.idle_reuse = \"0s\""#);
         for number in 0..3 {
             pay_on_new_connections(&proxy, &upstream, &format!("after-{number}"));

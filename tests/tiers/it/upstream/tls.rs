@@ -38,7 +38,7 @@ fn assert_unreachable(builder: &ProxyBuilder, upstream: &Upstream, message: &str
     for _ in 0..3 {
         proxy
             .send(&Req::pay("k1"))
-            .expect(502, "upstream-unreachable", "not-executed");
+            .assert_problem(502, "upstream-unreachable", "not-executed");
     }
     proxy.wait_log_text(message);
     assert_eq!(upstream.executions_total(), before);
@@ -50,16 +50,16 @@ fn upstream_certificate_must_be_trusted() {
     let trusted = proxy_builder(&upstream, &ca_setting(&authority)).start();
     for index in 0..3 {
         let request = Req::pay(&format!("k{index}"));
-        trusted.send(&request).expect(201, "", "executed");
-        trusted.send(&request).expect(201, "", "replayed");
+        trusted.send(&request).assert_executed(201);
+        trusted.send(&request).assert_replayed(201);
     }
     assert_eq!(upstream.executions_total(), 3);
     trusted
         .send_until_reused(&upstream, Req::pay)
         .1
-        .expect(201, "", "executed");
+        .assert_executed(201);
     let large = Req::pay("large").body(vec![b'x'; 900_000]);
-    trusted.send(&large).expect(201, "", "executed");
+    trusted.send(&large).assert_executed(201);
     assert_eq!(upstream.last_request().body.bytes.len(), 900_000);
     assert_eq!(upstream.last_request().header("host"), Some(HOST));
     assert_unreachable(
@@ -75,9 +75,7 @@ fn upstream_certificate_must_be_trusted() {
     let upstream_host = proxy_builder(&upstream, &ca_setting(&authority))
         .set("upstream", "host = \"upstream\"")
         .start();
-    upstream_host
-        .send(&Req::pay("own"))
-        .expect(201, "", "executed");
+    upstream_host.send(&Req::pay("own")).assert_executed(201);
     let address = upstream.address().to_string();
     assert_eq!(
         upstream.last_request().header("host"),
@@ -104,9 +102,7 @@ fn wrong_name_or_expired_certificate_is_rejected() {
     );
     let with_server_name =
         proxy_builder(&named, &format!("{ca}, server_name = \"api.internal\"")).start();
-    with_server_name
-        .send(&Req::pay("k1"))
-        .expect(201, "", "executed");
+    with_server_name.send(&Req::pay("k1")).assert_executed(201);
     assert_unreachable(
         &proxy_builder(&expired, &ca),
         &expired,
@@ -125,7 +121,7 @@ fn wrong_name_or_expired_certificate_is_rejected() {
     unverified
         .start()
         .send(&Req::pay("k1"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     let both = proxy_builder(&expired, &format!("{ca}, verify = false"));
     assert_eq!(both.start_expecting_exit().0, 78);
 }
@@ -158,8 +154,8 @@ fn missing_or_untrusted_client_certificate_is_not_executed() {
         "upstream.tls.cert",
     );
     let trusted = proxy_builder(&upstream, &client_cert_settings(&authority)).start();
-    trusted.send(&Req::pay("k1")).expect(201, "", "executed");
-    trusted.send(&Req::pay("k1")).expect(201, "", "replayed");
+    trusted.send(&Req::pay("k1")).assert_executed(201);
+    trusted.send(&Req::pay("k1")).assert_replayed(201);
 }
 
 #[test]
@@ -208,7 +204,7 @@ fn body_without_a_length_ends_with_or_without_close_notify() {
         upstream.set_script(script);
         for status in ["executed", "replayed"] {
             let response = proxy.send(&Req::pay(key));
-            assert_eq!(response.expect(201, "", status).text(), "all of it");
+            assert_eq!(response.assert_marked(201, status).text(), "all of it");
         }
         assert_eq!(upstream.executions(key), 1);
 
@@ -236,7 +232,7 @@ fn body_that_ends_early_or_with_a_reset_is_truncated() {
         upstream.set_script(script);
         for status in [502, 409] {
             let response = proxy.send(&Req::pay(key));
-            response.expect(status, "response-not-stored", "executed");
+            response.assert_problem(status, "response-not-stored", "executed");
         }
         assert_eq!(upstream.executions(key), 1);
     }
@@ -251,7 +247,7 @@ fn close_without_a_response_is_unknown_unless_the_connection_was_idle() {
         upstream.set_script(close_after(response));
         for status in [502, 409] {
             let response = proxy.send(&Req::pay(key));
-            response.expect(status, "outcome-unknown", "unknown");
+            response.assert_problem(status, "outcome-unknown", "unknown");
         }
         assert_eq!(upstream.executions(key), 1);
     }
@@ -268,10 +264,10 @@ fn close_without_a_response_is_unknown_unless_the_connection_was_idle() {
         }));
         proxy
             .send(&Req::pay(key))
-            .expect(502, "outcome-unknown", "unknown");
+            .assert_problem(502, "outcome-unknown", "unknown");
         proxy
             .send(&Req::pay(key))
-            .expect(409, "outcome-unknown", "unknown");
+            .assert_problem(409, "outcome-unknown", "unknown");
         assert_eq!(upstream.executions(key), 1);
     }
 
@@ -279,7 +275,7 @@ fn close_without_a_response_is_unknown_unless_the_connection_was_idle() {
     upstream.set_script(Script::pay());
     proxy.wait_for_reuse();
     upstream.close_idle();
-    proxy.send(&Req::pay("stale")).expect(201, "", "executed");
+    proxy.send(&Req::pay("stale")).assert_executed(201);
     assert_eq!(upstream.executions("stale"), 1);
 }
 
@@ -316,11 +312,11 @@ fn reload_rereads_upstream_ca() {
     let proxy = builder.start();
     proxy
         .send(&Req::pay("k1"))
-        .expect(502, "upstream-unreachable", "not-executed");
+        .assert_problem(502, "upstream-unreachable", "not-executed");
     std::fs::copy(authority.path("ca.crt"), proxy.config.dir().join("ca.crt")).unwrap();
     proxy.sighup();
     proxy.wait_event("reloaded");
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     assert_eq!(upstream.executions("k1"), 1);
 }
 

@@ -34,7 +34,7 @@ fn abandoned_event_stream_is_closed_and_does_not_block_the_pool() {
             .body("{}")
             .begin(proxy.address());
         client.read_until(b"hello");
-        proxy.send(&Req::pay("k2")).expect(201, "", "executed");
+        proxy.send(&Req::pay("k2")).assert_executed(201);
         assert!(
             !upstream.is_closed(0),
             "{disconnect}: closed while the client was still connected"
@@ -48,7 +48,7 @@ fn abandoned_event_stream_is_closed_and_does_not_block_the_pool() {
             drop(client)
         }
         upstream.wait_closed(0);
-        proxy.send(&Req::pay("k3")).expect(201, "", "executed");
+        proxy.send(&Req::pay("k3")).assert_executed(201);
         let mut client = proxy.send_raw([&Req::get("/events").bytes(), &b"G"[..]].concat());
         client.read_until(b"hello");
         drop(client);

@@ -146,7 +146,7 @@ fn invalid_certificate_files_are_logged_and_ignored() {
     assert_eq!(client.server_cert(proxy.address()), before);
     client
         .send(proxy.address(), &Req::pay("k1"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     // Each failure is logged once.
     assert_eq!(proxy.log_count("keeping the previous certificate"), 3);
     install_cert(&ca, "other", &proxy.config);

@@ -75,7 +75,7 @@ fn follows_dns(
         sent += 1;
         proxy
             .send(&Req::pay(&format!("k{sent}")))
-            .expect(201, "", "executed");
+            .assert_executed(201);
     };
 
     // The first request takes no turn if it arrives before the first lookup has finished.

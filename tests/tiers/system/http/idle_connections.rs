@@ -15,17 +15,13 @@ const PARK_WAIT: Duration = Duration::from_millis(1300);
 
 /// Sends requests separated by idle periods, then one request with a pause in the middle.
 fn assert_usable_after_idle(mut client: Client, key: &str) {
-    client
-        .expect_usable(&Req::pay(key))
-        .expect(201, "", "executed");
+    client.expect_usable(&Req::pay(key)).assert_executed(201);
     for _ in 0..2 {
         assert!(
             client.is_silent_for(PARK_WAIT),
             "a parked connection should stay open and silent"
         );
-        client
-            .expect_usable(&Req::pay(key))
-            .expect(201, "", "replayed");
+        client.expect_usable(&Req::pay(key)).assert_replayed(201);
     }
     assert!(client.is_silent_for(PARK_WAIT));
     let request = Req::pay(key).bytes();
@@ -36,7 +32,7 @@ fn assert_usable_after_idle(mut client: Client, key: &str) {
         "a partial request should keep the connection open"
     );
     client.send(rest);
-    client.response().expect(201, "", "replayed");
+    client.response().assert_replayed(201);
 }
 
 #[test]
@@ -63,10 +59,10 @@ fn partial_pipelined_request_survives_idle_period() {
     let second = Req::pay("k2").bytes();
     let (start, rest) = second.split_at(40);
     let mut client = proxy.send_raw([&Req::pay("k1").bytes(), start].concat());
-    client.response().expect(201, "", "executed");
+    client.response().assert_executed(201);
     assert!(client.is_silent_for(PARK_WAIT));
     client.send(rest);
-    client.response().expect(201, "", "executed");
+    client.response().assert_executed(201);
     assert_eq!(
         (upstream.executions("k1"), upstream.executions("k2")),
         (1, 1)
@@ -80,28 +76,22 @@ fn trailing_crlf_does_not_start_header_timeout() {
         .set("server", "header_timeout = \"1s\"")
         .start();
     let mut client = proxy.send_raw([&Req::pay("k1").bytes(), &b"\r\n"[..]].concat());
-    client.response().expect(201, "", "executed");
+    client.response().assert_executed(201);
     assert!(
         client.is_silent_for(PARK_WAIT * 2),
         "only idle_timeout should close the connection"
     );
-    client
-        .expect_usable(&Req::pay("k1"))
-        .expect(201, "", "replayed");
+    client.expect_usable(&Req::pay("k1")).assert_replayed(201);
     // Send the CRLF separately, both before and after the connection is parked.
     for _ in 0..2 {
         client.send(b"\r\n");
         assert!(client.is_silent_for(PARK_WAIT * 2));
-        client
-            .expect_usable(&Req::pay("k1"))
-            .expect(201, "", "replayed");
+        client.expect_usable(&Req::pay("k1")).assert_replayed(201);
     }
     assert!(client.is_silent_for(PARK_WAIT));
     client.send(b"\r\n");
     assert!(client.is_silent_for(PARK_WAIT));
-    client
-        .expect_usable(&Req::pay("k1"))
-        .expect(201, "", "replayed");
+    client.expect_usable(&Req::pay("k1")).assert_replayed(201);
 }
 
 #[test]

@@ -164,7 +164,7 @@ fn stalled_reader_is_disconnected() {
     // The execution is still recorded.
     proxy
         .send(&Req::pay("k1"))
-        .expect(409, "response-not-stored", "executed");
+        .assert_problem(409, "response-not-stored", "executed");
     assert_eq!(upstream.executions("k1"), 1);
 }
 

@@ -45,11 +45,11 @@ fn duplicates_across_two_instances_execute_once() {
             let response = client.expect_usable(&request);
             match response.status {
                 201 => {
-                    response.expect(201, "", "executed");
+                    response.assert_executed(201);
                     round.update(|(executed, _)| *executed += 1);
                 }
                 409 => {
-                    response.expect(409, "in-progress", "in-progress");
+                    response.assert_problem(409, "in-progress", "in-progress");
                     round.update(|(_, rejected)| *rejected += 1);
                 }
                 other => panic!("round {number}: {other}"),
@@ -61,7 +61,7 @@ fn duplicates_across_two_instances_execute_once() {
                 })
                 .unwrap();
             if index == number % CLIENTS {
-                client.expect_usable(&request).expect(201, "", "replayed");
+                client.expect_usable(&request).assert_replayed(201);
                 replays += 1;
             }
         }

@@ -109,7 +109,7 @@ fn exhausted(config: &ProxyBuilder) -> (Proxy, Client) {
     let proxy = config.start();
     proxy
         .send_until_settled(&Req::pay("paid"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
 
     let client = accepted_client(&proxy);
     proxy.limit_descriptors(3);

@@ -36,7 +36,7 @@ fn attack(rules: &str, content_type: &str, size: usize, [start, unit, end]: [&st
             .header("Content-Type", content_type);
         proxy
             .send(&request.body([start, &filler, &end.replace("KEY", &key)].concat()))
-            .expect(201, "", "executed");
+            .assert_executed(201);
         assert_eq!(upstream.executions(&key), 1);
     });
     bystander.finish(&upstream);

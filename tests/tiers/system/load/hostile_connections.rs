@@ -90,7 +90,7 @@ fn serve_during_attack(backend: &Backend) {
         .set("limits", "new_keys_per_caller = 20")
         .defaults("max_request_body = \"64KiB\"")
         .start();
-    proxy.send(&Req::pay("before")).expect(201, "", "executed");
+    proxy.send(&Req::pay("before")).assert_executed(201);
     let (idle_descriptors, idle_memory) = (proxy.descriptors(), proxy.peak_memory());
 
     let done = Arc::new(AtomicBool::new(false));
@@ -187,8 +187,8 @@ fn serve_during_attack(backend: &Backend) {
     proxy.wait_until("the file descriptors are closed", || {
         proxy.descriptors() <= idle_descriptors + 100
     });
-    proxy.send(&Req::pay("after")).expect(201, "", "executed");
-    proxy.send(&Req::pay("before")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("after")).assert_executed(201);
+    proxy.send(&Req::pay("before")).assert_replayed(201);
 }
 
 /// Returns the number of records, or `None` if any is not completed.
@@ -225,7 +225,7 @@ fn run_legitimate_client(address: &Address, done: &AtomicBool) -> Vec<Duration> 
             request.send(address)
         };
         latencies.push(started.elapsed());
-        response.expect(201, "", "executed");
+        response.assert_executed(201);
         std::thread::sleep(Duration::from_millis(60));
     }
     latencies

@@ -18,7 +18,7 @@ fn listing_returns_each_record_once_during_concurrent_inserts() {
             let mut connection = proxy.connect();
             for number in (from..to).skip(client).step_by(8) {
                 connection.send(&Req::pay(&format!("k{number}")).bytes());
-                connection.response().expect(201, "", "executed");
+                connection.response().assert_executed(201);
             }
         });
     };

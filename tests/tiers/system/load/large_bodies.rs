@@ -155,7 +155,7 @@ fn large_protected_response_is_streamed() {
     assert_eq!(read_and_discard(socket, buffered.len(), SIZE), SIZE);
     proxy
         .send(&Req::pay("k1"))
-        .expect(409, "response-not-stored", "executed");
+        .assert_problem(409, "response-not-stored", "executed");
     assert_eq!(upstream.executions("k1"), 1);
     assert!(
         proxy.peak_memory() < MAX_PEAK_MEMORY,
@@ -183,7 +183,7 @@ fn slow_reader_does_not_block_other_clients() {
     for index in 0..20 {
         proxy
             .send(&Req::pay(&format!("k{index}")))
-            .expect(201, "", "executed");
+            .assert_executed(201);
     }
     let (buffered, socket) = slow.raw_socket();
     assert_eq!(read_and_discard(socket, buffered.len(), 64 * MIB), 64 * MIB);

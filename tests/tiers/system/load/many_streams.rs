@@ -82,7 +82,7 @@ fn streams_of_one_route_do_not_affect_another() {
     assert_eq!(
         proxy
             .send_until_not(&payment, "in-progress")
-            .expect(200, "", "replayed")
+            .assert_replayed(200)
             .text(),
         "hello"
     );
@@ -112,7 +112,7 @@ fn burst_of_500_requests_is_admitted() {
     latch.wait_for_waiters(500);
     latch.open();
     for mut client in clients {
-        client.response().expect(201, "", "executed");
+        client.response().assert_executed(201);
     }
     assert_eq!(upstream.executions_total(), 500);
 }

@@ -36,10 +36,7 @@ fn responses_hold_body_memory_until_delivered() {
     proxy.wait_until("the response is counted", || {
         body_memory(&proxy) >= LARGE as f64
     });
-    assert_eq!(
-        slow.response().expect(201, "", "replayed").body.len(),
-        LARGE
-    );
+    assert_eq!(slow.response().assert_replayed(201).body.len(), LARGE);
     proxy.wait_until("body memory is released", || body_memory(&proxy) == 0.0);
     assert_eq!(upstream.executions_total(), 1);
 }
@@ -51,7 +48,7 @@ fn accept_backs_off_and_recovers_when_out_of_descriptors() {
         .set("server", "max_connections = 10000")
         .start();
     proxy.limit_descriptors(64);
-    proxy.send(&Req::pay("before")).expect(201, "", "executed");
+    proxy.send(&Req::pay("before")).assert_executed(201);
     let idle_descriptors = proxy.descriptors();
     let connections: Vec<_> = (0..200).map(|_| proxy.connect()).collect();
     proxy.wait_log_text("failed to accept a connection");
@@ -66,12 +63,12 @@ fn accept_backs_off_and_recovers_when_out_of_descriptors() {
     let warnings = proxy.log_count("failed to accept a connection");
     assert!(warnings < 5, "the warning was logged {warnings} times");
     drop(connections);
-    proxy.send(&Req::pay("before")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("before")).assert_replayed(201);
     // An execution also needs a descriptor for the upstream.
     proxy.wait_until("the descriptors are closed", || {
         proxy.descriptors() <= idle_descriptors
     });
-    proxy.send(&Req::pay("after")).expect(201, "", "executed");
+    proxy.send(&Req::pay("after")).assert_executed(201);
     assert_eq!(upstream.executions_total(), 2);
 }
 

@@ -41,10 +41,10 @@ fn request_counts_towards_max_connections_until_its_outcome_is_stored() {
     relay.wait_held();
     proxy
         .send(&Req::pay("second"))
-        .expect(503, "overloaded", "not-executed");
+        .assert_problem(503, "overloaded", "not-executed");
     relay.restore();
-    first.response().expect(201, "", "executed");
-    proxy.send(&Req::pay("second")).expect(201, "", "executed");
+    first.response().assert_executed(201);
+    proxy.send(&Req::pay("second")).assert_executed(201);
     assert_eq!(
         ["first", "second"].map(|key| upstream.executions(key)),
         [1, 1]
@@ -63,10 +63,7 @@ fn responses_that_wait_for_redis_are_not_copied() {
     std::thread::scope(|scope| {
         scope.spawn(|| {
             parallel(REQUESTS, |number| {
-                proxy
-                    .send(&request(number))
-                    .expect(201, "", "executed")
-                    .status
+                proxy.send(&request(number)).assert_executed(201).status
             })
         });
         proxy.wait_until("all responses are buffered", || {
@@ -82,11 +79,7 @@ fn responses_that_wait_for_redis_are_not_copied() {
     );
     for number in 0..REQUESTS {
         assert_eq!(
-            proxy
-                .send(&request(number))
-                .expect(201, "", "replayed")
-                .body
-                .len(),
+            proxy.send(&request(number)).assert_replayed(201).body.len(),
             LARGE
         );
     }
@@ -118,7 +111,7 @@ fn leases_are_renewed_while_outcomes_queue_for_a_slow_link() {
     let is_stored = |number| {
         let retry = other.send(&request(number));
         if !retry.is_replay() {
-            retry.expect(409, "in-progress", "in-progress");
+            retry.assert_problem(409, "in-progress", "in-progress");
         }
         retry.is_replay()
     };
@@ -176,13 +169,13 @@ fn writes_that_are_retried_in_the_background_count_against_the_budget() {
         latch.wait_for_waiters(1);
         redis.command(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
         latch.open();
-        client.response().expect(status, "", "unrecorded");
+        client.response().assert_marked(status, "unrecorded");
         assert!(body_memory(&proxy) >= counted as f64);
         redis.command(&["CONFIG", "SET", "min-replicas-to-write", "0"]);
         proxy.wait_until("body memory is released", || body_memory(&proxy) == 0.0);
         proxy
             .send_until_not(&Req::pay("k"), "store-unavailable")
-            .expect(status, "", retry);
+            .assert_marked(status, retry);
         assert_eq!(
             upstream.executions("k"),
             if retry == "replayed" { 1 } else { 2 }

@@ -76,7 +76,7 @@ fn survive<T>(budget_mib: u64, attack: impl FnOnce(&Proxy) -> T) {
         .set("limits", &format!("body_memory = \"{budget_mib}MiB\""))
         .start();
     let large_response = Req::post("/pay?large").auth("a").key("large-response");
-    proxy.send(&large_response).expect(201, "", "executed");
+    proxy.send(&large_response).assert_executed(201);
     let idle = if budget_mib < 256 {
         proxy.peak_memory()
     } else {
@@ -89,11 +89,7 @@ fn survive<T>(budget_mib: u64, attack: impl FnOnce(&Proxy) -> T) {
     proxy.wait_until("uploads are shed", || shed() > 0.0);
     bystander.wait_payments(10);
     assert_eq!(
-        proxy
-            .send(&large_response)
-            .expect(201, "", "replayed")
-            .body
-            .len(),
+        proxy.send(&large_response).assert_replayed(201).body.len(),
         LARGE
     );
     proxy
@@ -101,7 +97,7 @@ fn survive<T>(budget_mib: u64, attack: impl FnOnce(&Proxy) -> T) {
             &Req::pay("large-request").body(vec![b'x'; LARGE]),
             "overloaded",
         )
-        .expect(201, "", "executed");
+        .assert_executed(201);
     bystander.finish(&upstream);
 
     let peak = (proxy.peak_memory() - idle) / MIB;
@@ -161,7 +157,7 @@ fn trickling_does_not_protect_an_upload() {
         }
         let shed = clients[0].response();
         assert!(
-            shed.expect(503, "overloaded", "not-executed")
+            shed.assert_problem(503, "overloaded", "not-executed")
                 .has_header("retry-after")
         );
         clients
@@ -199,5 +195,5 @@ fn stalled_uploads_give_up_their_connections_at_the_limit() {
     bystander.finish(&upstream);
     clients[0]
         .response()
-        .expect(503, "overloaded", "not-executed");
+        .assert_problem(503, "overloaded", "not-executed");
 }

@@ -115,7 +115,7 @@ fn flood_in_every_way(proxies: &[Proxy], upstream: &Upstream) {
             for index in (client..REQUESTS).step_by(CLIENTS) {
                 let response = proxies[client % proxies.len()].send(&flood_request(target, index));
                 if !expected.contains(&response.idempotency_status()) {
-                    response.expect(503, "overloaded", "not-executed");
+                    response.assert_problem(503, "overloaded", "not-executed");
                     assert!(
                         !target.starts_with("/pay"),
                         "a configured route was refused"
@@ -130,7 +130,7 @@ fn flood_in_every_way(proxies: &[Proxy], upstream: &Upstream) {
     assert!(purge(proxy, "--route _defaults --all-ages --dry-run").starts_with("would purge 0 of"));
     proxy
         .send(&flood_request("/early?400", 0))
-        .expect(400, "", "executed");
+        .assert_executed(400);
     for target in [
         "/missing?400",
         "/missing?500",
@@ -151,27 +151,29 @@ fn flood_in_every_way(proxies: &[Proxy], upstream: &Upstream) {
     assert_eq!(
         proxy
             .send(&flood_request("/pay?500", 0))
-            .expect(500, "", "executed")
+            .assert_executed(500)
             .body
             .len(),
         PAGE_BYTES
     );
     let retry = proxy.send(&flood_request("/pay?500", 0));
     assert_eq!(
-        retry.expect(409, "response-not-stored", "executed").json()["original_status"],
+        retry
+            .assert_problem(409, "response-not-stored", "executed")
+            .json()["original_status"],
         500
     );
     proxy
         .send(&flood_request("/pay?502", 0))
-        .expect(409, "outcome-unknown", "unknown");
+        .assert_problem(409, "outcome-unknown", "unknown");
     proxy
         .send(&flood_request("/pay?201", 0))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     for (target, status) in [("/pay?201", 201), ("/early?400", 400)] {
         assert_eq!(
             proxy
                 .send(&flood_request(target, 0))
-                .expect(status, "", "replayed")
+                .assert_replayed(status)
                 .body
                 .len(),
             PAGE_BYTES
@@ -187,7 +189,7 @@ fn flood_in_every_way(proxies: &[Proxy], upstream: &Upstream) {
     proxy.wait_until("the space is free", || usage(proxy) < 0.6);
     proxy
         .send(&flood_request("/later?200", 0))
-        .expect(200, "", "executed");
+        .assert_executed(200);
     bystander.finish(upstream);
 }
 
@@ -208,7 +210,7 @@ fn requests_admitted_to_an_empty_store_cannot_fill_it() {
     latch.open();
     for mut client in clients {
         assert_eq!(
-            client.response().expect(200, "", "executed").body.len(),
+            client.response().assert_executed(200).body.len(),
             PAGE_BYTES
         );
     }
@@ -228,8 +230,8 @@ fn without_enforcing_routes_the_whole_store_is_usable() {
         let stored = (0..REQUESTS)
             .take_while(|&index| send(index).status == 200)
             .count();
-        send(stored).expect(503, "store-unavailable", "not-executed");
-        send(stored - 1).expect(200, "", "replayed");
+        send(stored).assert_problem(503, "store-unavailable", "not-executed");
+        send(stored - 1).assert_replayed(200);
         proxy.wait_until("the store is full", || usage(&proxy) >= 1.0);
     }
 }

@@ -96,7 +96,7 @@ fn stall_h2_replays(
 ) -> Vec<(H2Client, Vec<RecvStream>)> {
     proxy
         .send(&request(target, "unread").header("Accept-Encoding", "gzip"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     let stall = |_| {
         let mut client = H2Client::connect_with_window(proxy.address(), 0);
         let streams: Vec<_> = (0..100)
@@ -129,7 +129,10 @@ fn survive<T>(backend: &Backend, budget_mib: u64, attack: impl FnOnce(&Proxy) ->
     bystander.wait_payments(10);
     let large = request(&plain(LARGE), "large").body(vec![b'x'; LARGE]);
     for status in ["executed", "replayed"] {
-        assert_eq!(proxy.send(&large).expect(201, "", status).body.len(), LARGE);
+        assert_eq!(
+            proxy.send(&large).assert_marked(201, status).body.len(),
+            LARGE
+        );
     }
     bystander.finish(&upstream);
 
@@ -186,7 +189,7 @@ fn shed_first_response_is_replayed() {
         assert_eq!(
             proxy
                 .send(&request(&plain(LARGE), "unread"))
-                .expect(201, "", "replayed")
+                .assert_replayed(201)
                 .body
                 .len(),
             LARGE
@@ -199,11 +202,9 @@ fn shed_first_response_is_replayed() {
 fn shed_streaming_response_does_not_execute_again() {
     survive(&Backend::redis(), 64, |proxy| {
         let clients = stall_first_responses(proxy, STREAMED, 250);
-        proxy.send(&request(&plain(STREAMED), "unread")).expect(
-            409,
-            "response-not-stored",
-            "executed",
-        );
+        proxy
+            .send(&request(&plain(STREAMED), "unread"))
+            .assert_problem(409, "response-not-stored", "executed");
         clients
     });
 }
@@ -216,9 +217,7 @@ fn block_h2_connections(
     window: u32,
 ) -> Vec<(H2Client, Vec<H2Stream>)> {
     const CONNECTIONS: u32 = 30;
-    proxy
-        .send(&request(target, "unread"))
-        .expect(201, "", "executed");
+    proxy.send(&request(target, "unread")).assert_executed(201);
     let series = r#"oncegate_requests_total{route="_defaults",mode="enforce",outcome="replayed"}"#;
     let replays = || Scrape::fetch(proxy).get(series);
     let block = |number: u32| {
@@ -266,7 +265,7 @@ fn shedding_a_stream_keeps_its_connection_open() {
     let mut client = H2Client::connect_with_window(proxy.address(), 1000);
     proxy
         .send(&request(&plain(SMALL), "unread"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     let oldest = client.start(h2_request(&plain(SMALL), "unread"), true);
     let mut unread = Vec::new();
     for number in 0..190 {

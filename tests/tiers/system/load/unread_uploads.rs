@@ -26,14 +26,14 @@ fn upstream_that_does_not_read_is_504() {
     let request = Req::pay("unread").body(vec![b'x'; 24 << 20]);
     proxy
         .send(&request)
-        .expect(504, "outcome-unknown", "in-progress");
+        .assert_problem(504, "outcome-unknown", "in-progress");
     proxy
         .send(&request)
-        .expect(409, "in-progress", "in-progress");
+        .assert_problem(409, "in-progress", "in-progress");
     latch.open();
     proxy
         .send_until_not(&request, "in-progress")
-        .expect(201, "", "replayed");
+        .assert_replayed(201);
     assert_eq!(upstream.executions("unread"), 1);
 }
 
@@ -50,13 +50,13 @@ fn early_response_is_stored() {
     let request = Req::pay("early").body(vec![b'x'; 8 << 20]);
     for status in ["executed", "replayed"] {
         let response = proxy.send(&request);
-        response.expect(422, "", status);
+        response.assert_marked(422, status);
         assert_eq!(response.text(), "early");
     }
     assert_eq!(upstream.executions("early"), 1);
     // The connection must not be reused, because its request body may be unfinished.
     upstream.set_script(Script::pay());
-    proxy.send(&Req::pay("after")).expect(201, "", "executed");
+    proxy.send(&Req::pay("after")).assert_executed(201);
     assert_eq!(upstream.executions("after"), 1);
 }
 
@@ -87,13 +87,13 @@ fn upload_continues_after_early_response() {
         .start();
     let request = Req::pay("k1").body(vec![b'x'; LARGE]);
     proxy.wait_for_reuse();
-    proxy.send(&request).expect(202, "", "executed");
+    proxy.send(&request).assert_executed(202);
     let first = upstream.last_request().connection;
-    proxy.send(&request).expect(202, "", "replayed");
+    proxy.send(&request).assert_replayed(202);
     latch.open();
     upstream.wait_executions(1);
     // The upstream may still be processing, so the connection stays open but is not reused.
-    proxy.send(&Req::pay("k2")).expect(202, "", "executed");
+    proxy.send(&Req::pay("k2")).assert_executed(202);
     assert!(upstream.last_request().connection != first && !upstream.is_closed(first));
 }
 
@@ -105,7 +105,7 @@ fn shutdown_waits_for_upload_after_early_response() {
         .start();
     proxy
         .send(&Req::pay("k1").body(vec![b'x'; LARGE]))
-        .expect(202, "", "executed");
+        .assert_executed(202);
     proxy.sigterm();
     proxy.wait_until("the listener is closed", || {
         proxy.address().connect().is_err()

@@ -67,7 +67,7 @@ fn bystander_is_unaffected_by_waiting_duplicates() {
         // Large bodies that arrive faster than they are fingerprinted fill the budget before they
         // can wait.
         if response.status == 503 {
-            response.expect(503, "overloaded", "not-executed");
+            response.assert_problem(503, "overloaded", "not-executed");
         } else {
             *statuses.entry(response.status).or_default() += 1;
         }

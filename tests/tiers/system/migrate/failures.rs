@@ -125,7 +125,7 @@ fn late_outcome_is_copied_by_a_second_run(source: &Backend, destination: &Backen
     assert_eq!(mark_of(source, &old).as_deref(), Some("copying"));
 
     expect_copied(migrate(&source.url(), &new, &[]), 1, 0);
-    new.start().send(&order("held")).expect(201, "", "replayed");
+    new.start().send(&order("held")).assert_replayed(201);
     assert_eq!(upstream.executions_total(), 1);
 }
 
@@ -148,7 +148,7 @@ fn record_that_is_gone_after_its_copy_fails_the_run() {
     expect_copied(scenario.run(&[]), 0, 1);
     let proxy = scenario.new.start();
     for key in ["small-1", "small-2"] {
-        proxy.send(&order(key)).expect(201, "", "replayed");
+        proxy.send(&order(key)).assert_replayed(201);
     }
 }
 

@@ -58,7 +58,7 @@ fn move_under_traffic(source: &Backend, number: usize) {
         keys.push(key);
         response
     };
-    send_new_key().expect(201, "", "executed");
+    send_new_key().assert_executed(201);
 
     let migration = start_migration(&source.url(), &new);
     while !migration.is_finished() {
@@ -66,7 +66,7 @@ fn move_under_traffic(source: &Backend, number: usize) {
         thread::sleep(PACE);
     }
     expect_success(migration.join().unwrap());
-    send_new_key().expect(503, "store-unavailable", "not-executed");
+    send_new_key().assert_problem(503, "store-unavailable", "not-executed");
 
     let new_proxy = new.start();
     for key in &keys {
@@ -92,7 +92,7 @@ fn read_only_role_sets_the_mark_or_fails() {
     let (upstream, _) = upstream();
     let server = PostgresServer::start();
     let running = Proxy::builder(&upstream).store(&server.url()).start();
-    running.send(&order("small")).expect(201, "", "executed");
+    running.send(&order("small")).assert_executed(201);
 
     server.sql(
         "CREATE ROLE reader LOGIN IN ROLE app;
@@ -106,7 +106,7 @@ fn read_only_role_sets_the_mark_or_fails() {
     server.sql("ALTER TABLE oncegate.settings DROP CONSTRAINT frozen");
     expect_copied(migrate(&url, &new, &[]), 1, 0);
     expect_unavailable(&running, "new");
-    new.start().send(&order("new")).expect(201, "", "executed");
+    new.start().send(&order("new")).assert_executed(201);
     assert_eq!(upstream.executions("new"), 1);
 }
 
@@ -119,7 +119,7 @@ fn running_and_paused_instances_stop(source: &Backend) {
         .defaults("store_down = 'bypass'");
     let running = old.start();
     let paused = source.proxy(&upstream).start();
-    running.send(&order("small")).expect(201, "", "executed");
+    running.send(&order("small")).assert_executed(201);
     running.send(&order("lost"));
     let mut held_client = order("held").begin(running.address());
     latch.wait_for_waiters(1);
@@ -156,7 +156,7 @@ fn running_and_paused_instances_stop(source: &Backend) {
     let mut waiting_client = order("new").begin(paused.address());
     paused.sigcont();
     let response = waiting_client.response();
-    response.expect(503, "store-unavailable", "not-executed");
+    response.assert_problem(503, "store-unavailable", "not-executed");
 
     instance_relay.cut();
     running.wait_until("the outage is noticed", || {
@@ -165,8 +165,8 @@ fn running_and_paused_instances_stop(source: &Backend) {
     expect_unavailable(&running, "new");
 
     let proxy = new.start();
-    proxy.send(&order("held")).expect(201, "", "replayed");
-    proxy.send(&order("new")).expect(201, "", "executed");
+    proxy.send(&order("held")).assert_replayed(201);
+    proxy.send(&order("new")).assert_executed(201);
     assert_eq!(upstream.executions_total(), 4);
 }
 
@@ -179,7 +179,7 @@ fn instance_that_cannot_read_the_mark_stops() {
         .store(&source.url_through(&relay))
         .defaults("store_down = 'bypass'");
     let proxy = old.start();
-    proxy.send(&order("small")).expect(201, "", "executed");
+    proxy.send(&order("small")).assert_executed(201);
 
     // From now on, this instance's reads of the settings fail, but its claims work.
     let Backend::Redis(server) = &source else {
@@ -206,7 +206,7 @@ fn abort_resumes_the_instances_and_fails_the_run() {
     let source = Backend::redis();
     let old = source.proxy(&upstream);
     let proxy = old.start();
-    proxy.send(&order("small")).expect(201, "", "executed");
+    proxy.send(&order("small")).assert_executed(201);
 
     let new = Backend::Embedded.proxy(&upstream);
     let migration = start_migration(&source.url(), &new);
@@ -215,8 +215,8 @@ fn abort_resumes_the_instances_and_fails_the_run() {
     assert!(text.contains("empty the destination"), "{text}");
 
     proxy.wait_ready();
-    proxy.send(&order("small")).expect(201, "", "replayed");
-    proxy.send(&order("new")).expect(201, "", "executed");
+    proxy.send(&order("small")).assert_replayed(201);
+    proxy.send(&order("new")).assert_executed(201);
     expect_failure(&migration.join().unwrap(), 1, "mark was removed");
     assert_eq!(mark_of(&source, &old), None);
 

@@ -81,7 +81,7 @@ fn source_in_a_quarantine_is_refused() {
     let source = Backend::redis();
     let old = source.proxy(&upstream);
     let proxy = old.start();
-    proxy.send(&order("small")).expect(201, "", "executed");
+    proxy.send(&order("small")).assert_executed(201);
 
     let Backend::Redis(server) = &source else {
         unreachable!()
@@ -143,7 +143,7 @@ fn moved_store_is_never_used_again() {
 
     let proxy = old.start();
     for key in ["small-1", "small-2"] {
-        proxy.send(&order(key)).expect(201, "", "replayed");
+        proxy.send(&order(key)).assert_replayed(201);
     }
     assert_eq!(upstream.executions_total(), 2);
 }
@@ -162,9 +162,7 @@ fn abort_restores_a_file_after_a_failed_move() {
 
     expect_failure(&migrate("file:typo.db", &new, &["--abort"]), 1, "not exist");
     expect_success(migrate(&url, &new, &["--abort"]));
-    old.start()
-        .send(&order("small"))
-        .expect(201, "", "replayed");
+    old.start().send(&order("small")).assert_replayed(201);
 }
 
 #[test]
@@ -201,7 +199,5 @@ fn read_only_file_is_copied_with_a_warning() {
     let warning = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{output:?}");
     assert!(warning.contains("is not marked as moved"), "{warning}");
-    new.start()
-        .send(&order("small"))
-        .expect(201, "", "replayed");
+    new.start().send(&order("small")).assert_replayed(201);
 }

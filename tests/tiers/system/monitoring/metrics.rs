@@ -53,7 +53,7 @@ fn store_outage_is_reported() {
         .store(&redis.url())
         .route(PAY)
         .start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     assert_eq!(
         Scrape::fetch(&proxy).get("oncegate_store_up{backend=\"redis\"}"),
         1.0
@@ -61,7 +61,7 @@ fn store_outage_is_reported() {
     redis.kill();
     proxy
         .send(&Req::pay("k2"))
-        .expect(503, "store-unavailable", "not-executed");
+        .assert_problem(503, "store-unavailable", "not-executed");
     let is_down = || Scrape::fetch(&proxy).get("oncegate_store_up{backend=\"redis\"}") == 0.0;
     proxy.wait_until("the store is reported as down", is_down);
     let scrape = Scrape::fetch(&proxy);

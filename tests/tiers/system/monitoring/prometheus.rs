@@ -93,15 +93,11 @@ const PAY: &str = "name = \"pay\"\npath = \"/pay\"\nmethods = [\"POST\"]\nin_fli
 fn send_mixed_traffic(proxy: &Proxy, upstream: &Upstream, round: usize) {
     let key = |name: &str| format!("{name}-{round}");
     upstream.set_script(Script::pay());
-    proxy
-        .send(&Req::pay(&key("paid")))
-        .expect(201, "", "executed");
-    proxy
-        .send(&Req::pay(&key("paid")))
-        .expect(201, "", "replayed");
+    proxy.send(&Req::pay(&key("paid"))).assert_executed(201);
+    proxy.send(&Req::pay(&key("paid"))).assert_replayed(201);
     proxy
         .send(&Req::pay(&key("paid")).body("another"))
-        .expect(422, "key-reused", "mismatch");
+        .assert_problem(422, "key-reused", "mismatch");
     proxy.send(&Req::get("/status"));
     let (arrived, arrival) = std::sync::mpsc::channel();
     let (resume, resumed) = std::sync::mpsc::channel::<()>();
@@ -128,18 +124,18 @@ fn send_mixed_traffic(proxy: &Proxy, upstream: &Upstream, round: usize) {
     };
     proxy.wait_until("a duplicate waits", || waits(proxy));
     resume.send(()).unwrap();
-    first.join().unwrap().expect(201, "", "executed");
-    second.join().unwrap().expect(201, "", "replayed");
+    first.join().unwrap().assert_executed(201);
+    second.join().unwrap().assert_replayed(201);
     upstream.set_script(Script::on_request(|exchange| {
         exchange.execute();
         exchange.reset();
     }));
     proxy
         .send(&Req::pay(&key("lost")))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     proxy
         .send(&Req::pay(&key("lost")))
-        .expect(409, "outcome-unknown", "unknown");
+        .assert_problem(409, "outcome-unknown", "unknown");
 }
 
 /// A Prometheus process with a one-second scrape interval.
@@ -326,7 +322,7 @@ fn filling_redis_warns_and_an_empty_restart_pages() {
         redis.command(&["SETRANGE", &format!("filler-{index}"), "8380000", "x"]);
     }
     prometheus.wait_for(&firing("OncegateStoreFilling", &proxy));
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     prometheus.wait_for("oncegate_store_data_loss_total == 0");
     assert_eq!(
         prometheus.query(&firing("OncegateStoreDataLoss", &proxy)),

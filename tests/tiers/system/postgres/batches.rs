@@ -34,7 +34,7 @@ fn concurrent_writes_share_commits_and_four_connections() {
     );
     postgres.sql("INSERT INTO gate DEFAULT VALUES");
     for mut client in clients {
-        client.response().expect(201, "", "executed");
+        client.response().assert_executed(201);
     }
     assert_eq!(
         postgres.sql("SELECT count(*), count(DISTINCT transaction) < 30 FROM writes"),
@@ -72,20 +72,18 @@ fn locked_and_failing_rows_affect_only_their_own_requests() {
             };
             proxy
                 .send(&request)
-                .expect(503, "store-unavailable", "not-executed");
+                .assert_problem(503, "store-unavailable", "not-executed");
             return;
         }
         for round in 0..20 {
             let request = Req::pay(&format!("k{client}-{round}"));
-            proxy.send(&request).expect(201, "", "executed");
-            proxy.send(&request).expect(201, "", "replayed");
+            proxy.send(&request).assert_executed(201);
+            proxy.send(&request).assert_replayed(201);
         }
     });
     assert_eq!(upstream.executions_total(), BAD + BAD * 20);
     drop(lock);
-    proxy
-        .send(&Req::pay("locked-0"))
-        .expect(201, "", "executed");
+    proxy.send(&Req::pay("locked-0")).assert_executed(201);
 }
 
 #[test]
@@ -100,7 +98,7 @@ fn replays_work_among_the_claims_that_a_read_only_database_refuses() {
     proxy.wait_not_ready();
     parallel(16, |client| {
         expect_unavailable(&proxy, &upstream, &format!("k{client}"));
-        proxy.send(&Req::pay("old")).expect(201, "", "replayed");
+        proxy.send(&Req::pay("old")).assert_replayed(201);
     });
 }
 
@@ -135,15 +133,15 @@ fn reads_of_duplicates_leave_connections_for_writes() {
     for key in 0..20 {
         proxy
             .send(&Req::pay(&format!("k{key}")))
-            .expect(201, "", "executed");
+            .assert_executed(201);
     }
     postgres.sql("INSERT INTO gate DEFAULT VALUES");
     for mut duplicate in duplicates {
         duplicate
             .response()
-            .expect(409, "in-progress", "in-progress");
+            .assert_problem(409, "in-progress", "in-progress");
     }
     latch.open();
-    first.response().expect(201, "", "executed");
+    first.response().assert_executed(201);
     assert_eq!(upstream.executions_total(), 21);
 }

@@ -48,10 +48,10 @@ fn limit_holds_through_a_crash_and_is_lifted_by_a_purge() {
         is_full(&proxy) && usage(&proxy) >= 1.0
     });
     expect_unavailable(&proxy, &upstream, "new");
-    proxy.send(&Req::pay("k0")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("k0")).assert_replayed(201);
     purge(&proxy, "--route _defaults --all-ages --reason test");
     proxy.wait_ready();
-    proxy.send(&Req::pay("new")).expect(201, "", "executed");
+    proxy.send(&Req::pay("new")).assert_executed(201);
 }
 
 #[test]
@@ -106,11 +106,11 @@ fn full_disk_stops_new_keys_until_a_large_record_fits() {
         postgres.log().matches("SELECT oncegate.test_write").count() >= 2
     });
     assert!(is_full(&proxy) && upstream.executions_total() <= stored + 1);
-    send(0).expect(201, "", "replayed");
+    send(0).assert_replayed(201);
 
     fs::remove_file(disk.path().join("other")).unwrap();
     proxy.wait_ready();
-    proxy.send(&Req::pay("new")).expect(201, "", "executed");
+    proxy.send(&Req::pay("new")).assert_executed(201);
     assert_eq!(
         postgres.sql("SELECT DISTINCT namespace FROM oncegate.records"),
         "oncegate"

@@ -21,7 +21,7 @@ fn survives(start: impl FnOnce(&mut PostgresServer), end: impl FnOnce(&mut Postg
     upstream.wait_requests(2);
     start(&mut postgres);
     latch.open();
-    running.response().expect(201, "", "unrecorded");
+    running.response().assert_marked(201, "unrecorded");
     expect_unavailable(&proxy, &upstream, "during");
     end(&mut postgres);
     for key in ["before", "running", "during", "after"] {
@@ -104,7 +104,7 @@ fn known_key_is_replayed_and_new_key_is_not_bypassed_while_writes_fail() {
         postgres.terminate_sessions();
         proxy
             .send_until_settled(&Req::pay("k1"))
-            .expect(201, "", "replayed");
+            .assert_replayed(201);
         expect_unavailable(&proxy, &upstream, "k2");
         assert_eq!(
             (
@@ -146,7 +146,7 @@ fn server_that_refuses_connections_is_bypassed_only_once_it_is_down() {
         for key in ["known", "new"] {
             proxy
                 .send(&Req::pay(key))
-                .expect(503, "store-unavailable", "not-executed");
+                .assert_problem(503, "store-unavailable", "not-executed");
         }
         assert_eq!(upstream.executions_total(), 1, "{fault}");
         postgres.sql(&format!("ALTER ROLE app {repair}"));
@@ -155,7 +155,7 @@ fn server_that_refuses_connections_is_bypassed_only_once_it_is_down() {
     postgres.kill();
     proxy
         .send_until_settled(&Req::pay("new"))
-        .expect(201, "", "unprotected");
+        .assert_marked(201, "unprotected");
     assert_eq!(upstream.executions("new"), 1);
 }
 
@@ -187,9 +187,9 @@ fn lost_replies_are_recovered_with_the_same_token() {
         .enumerate()
     {
         relay.lose_reply_to(write);
-        proxy.send(&Req::pay(key)).expect(201, "", "executed");
+        proxy.send(&Req::pay(key)).assert_executed(201);
         relay.wait_lost_replies(lost + 1);
-        proxy.send(&Req::pay(key)).expect(201, "", "replayed");
+        proxy.send(&Req::pay(key)).assert_replayed(201);
         assert_eq!(upstream.executions(key), 1);
     }
 }

@@ -91,7 +91,7 @@ fn cancelled_wait_is_not_executed(use_pooler: bool) {
     assert_eq!(upstream.executions_total(), 0);
     standby.resume();
     for mut client in clients {
-        client.response().expect(201, "", "executed");
+        client.response().assert_executed(201);
     }
     assert_eq!(upstream.executions_total(), 12);
 }

@@ -29,9 +29,9 @@ fn instances_that_start_together_share_one_schema() {
     );
     let url = postgres.url() + "?connect_timeout=30";
     let proxies = parallel(4, |_| proxy(&upstream, &url).start());
-    proxies[0].send(&Req::pay("k1")).expect(201, "", "executed");
+    proxies[0].send(&Req::pay("k1")).assert_executed(201);
     for proxy in &proxies {
-        proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+        proxy.send(&Req::pay("k1")).assert_replayed(201);
         assert_eq!(proxy.log_count("cannot connect"), 0);
     }
     assert_eq!(upstream.executions("k1"), 1);
@@ -152,7 +152,7 @@ fn running_instance_follows_the_minimum_reader_of_the_schema() {
     );
     expect_service(&running, &upstream, "k1");
     postgres.sql(POSTGRES_ADDITIONS);
-    running.send(&Req::pay("k1")).expect(201, "", "replayed");
+    running.send(&Req::pay("k1")).assert_replayed(201);
     // New connections check the schema before their first use.
     postgres.terminate_sessions();
     expect_service(&running, &upstream, "k2");
@@ -313,7 +313,7 @@ fn running_instance_does_not_recreate_a_dropped_schema() {
     proxy.wait_log_text("no longer exists");
     proxy
         .send(&Req::pay("k1"))
-        .expect(503, "store-unavailable", "not-executed");
+        .assert_problem(503, "store-unavailable", "not-executed");
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -333,7 +333,7 @@ fn expired_rows_are_deleted_in_batches_but_tombstones_are_kept() {
         "SELECT string_agg(state, ',' ORDER BY state) FROM oncegate.records",
         "completed,released",
     );
-    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("k1")).assert_replayed(201);
 }
 
 #[test]
@@ -344,7 +344,7 @@ fn namespaces_have_their_own_records_and_settings() {
     assert_eq!(changed.start_expecting_exit().0, 78);
     let second = changed.set("store", "namespace = \"other\"").start();
     for proxy in [&first, &second] {
-        proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+        proxy.send(&Req::pay("k1")).assert_executed(201);
     }
     for proxy in [&first, &second] {
         assert_eq!(list_all(proxy, "").len(), 1);

@@ -94,12 +94,12 @@ fn consistent_resolution(backend: &Backend) {
         "unknown",
         "completed",
     );
-    setup.resume().expect(201, "", "unrecorded");
+    setup.resume().assert_marked(201, "unrecorded");
     setup.expect_logged("INFO", "consistent with the stored record");
     setup
         .other
         .send(&Req::pay("k1"))
-        .expect(409, "response-not-stored", "executed");
+        .assert_problem(409, "response-not-stored", "executed");
     assert_eq!(setup.owner.log_count("run twice"), 0);
     assert_eq!(setup.upstream.executions("k1"), 1);
 }
@@ -112,25 +112,22 @@ fn differing_resolution(backend: &Backend) {
         "unknown",
         "completed",
     );
-    setup.resume().expect(402, "", "unrecorded");
+    setup.resume().assert_marked(402, "unrecorded");
     setup.expect_logged(
         "ERROR",
         "an operator resolved this operation with a response that differs",
     );
-    setup
-        .other
-        .send(&Req::pay("k1"))
-        .expect(201, "", "replayed");
+    setup.other.send(&Req::pay("k1")).assert_replayed(201);
 }
 
 fn wrong_release(backend: &Backend) {
     let mut setup = suspend_owner(backend, 201);
     let payload = json!({ "executed": false, "reason": "no trace of it" });
     expect_transition(resolve(&setup.other, &setup.id, payload), "unknown", "free");
-    setup.resume().expect(201, "", "executed");
+    setup.resume().assert_executed(201);
     setup.expect_logged("ERROR", "recreated a missing");
     let replay = setup.other.send(&Req::pay("k1"));
-    replay.expect(201, "", "replayed");
+    replay.assert_replayed(201);
     assert_eq!(replay.text(), "from upstream");
     assert_eq!(setup.upstream.executions("k1"), 1);
     // The missing record is not treated as data loss, so new keys are accepted.
@@ -139,7 +136,7 @@ fn wrong_release(backend: &Backend) {
         (&setup.other, "k3"),
         (&setup.owner, "k4"),
     ] {
-        proxy.send(&Req::pay(key)).expect(201, "", "executed");
+        proxy.send(&Req::pay(key)).assert_executed(201);
     }
 }
 
@@ -156,10 +153,10 @@ fn forced_release(backend: &Backend) {
     let id = id_of(&single_record(&other, "state=claimed"));
     expect_transition(release(&other, &id, true), "claimed", "free");
     latch.open();
-    first.response().expect(201, "", "executed");
-    other.send(&Req::pay("k1")).expect(201, "", "replayed");
+    first.response().assert_executed(201);
+    other.send(&Req::pay("k1")).assert_replayed(201);
     for (proxy, key) in [(&owner, "k2"), (&other, "k3"), (&owner, "k4")] {
-        proxy.send(&Req::pay(key)).expect(201, "", "executed");
+        proxy.send(&Req::pay(key)).assert_executed(201);
     }
     assert_eq!(upstream.executions("k1"), 1);
 }
@@ -182,18 +179,18 @@ fn retry_after_release(backend: &Backend) {
         if retry_on == "other" {
             // Wait until the owner has tried to renew its lease.
             owner.wait_log_text("the lease is no longer renewed");
-            other.send(&request).expect(201, "", "executed");
+            other.send(&request).assert_executed(201);
         } else {
-            owner.send(&request).expect(201, "", "executed");
+            owner.send(&request).assert_executed(201);
         }
         latch.open();
-        first.response().expect(201, "", "unrecorded");
+        first.response().assert_marked(201, "unrecorded");
         for proxy in [&owner, &other] {
-            proxy.send(&request).expect(201, "", "replayed");
+            proxy.send(&request).assert_replayed(201);
             // The release is not treated as data loss, so new keys are accepted.
             proxy
                 .send(&Req::pay(&format!("{retry_on}-{}", proxy.port())))
-                .expect(201, "", "executed");
+                .assert_executed(201);
         }
         assert_eq!(upstream.executions(retry_on), 2, "{retry_on}");
     }
@@ -204,11 +201,8 @@ fn double_execution(backend: &Backend) {
     let payload = json!({ "executed": false, "reason": "no trace of it" });
     expect_transition(resolve(&setup.other, &setup.id, payload), "unknown", "free");
     setup.upstream.set_script(Script::pay());
-    setup
-        .other
-        .send(&Req::pay("k1"))
-        .expect(201, "", "executed");
-    setup.resume().expect(201, "", "unrecorded");
+    setup.other.send(&Req::pay("k1")).assert_executed(201);
+    setup.resume().assert_marked(201, "unrecorded");
     setup.expect_logged("ERROR", "the operation may have run twice");
     assert_eq!(
         setup.upstream.executions("k1"),
@@ -225,7 +219,7 @@ fn wrong_executed_resolution(backend: &Backend) {
         "unknown",
         "completed",
     );
-    setup.resume().expect(429, "", "unrecorded");
+    setup.resume().assert_marked(429, "unrecorded");
     setup.expect_logged(
         "ERROR",
         "an operator resolved this operation as executed, but it was not",
@@ -285,7 +279,7 @@ fn racing_resolutions(backend: &Backend) {
             }
             other => panic!("k{key}: {other}"),
         }
-        retry.expect(retry.status, "", "replayed");
+        retry.assert_replayed(retry.status);
         assert_eq!(upstream.executions(&format!("k{key}")), 1);
     }
     assert_eq!(
@@ -329,13 +323,13 @@ fn unreadable_record(backend: &Backend) {
     let upstream = Upstream::payments();
     let proxy = backend.proxy(&upstream).start();
     let request = Req::pay("k1");
-    proxy.send(&request).expect(201, "", "executed");
+    proxy.send(&request).assert_executed(201);
     let id = id_of(&single_record(&proxy, ""));
     for kind in 0..3 {
         damage_record(backend, &id, kind);
         proxy
             .send(&request)
-            .expect(409, "outcome-unknown", "unknown");
+            .assert_problem(409, "outcome-unknown", "unknown");
         let record = single_record(&proxy, "state=unreadable");
         assert_eq!(
             (&record["id"], &record["route"]),
@@ -359,9 +353,9 @@ fn unreadable_record(backend: &Backend) {
         expect_problem(release(&proxy, &id, false), 409, "force");
         proxy
             .send(&request)
-            .expect(409, "outcome-unknown", "unknown");
+            .assert_problem(409, "outcome-unknown", "unknown");
         expect_transition(release(&proxy, &id, true), "unreadable", "free");
-        proxy.send(&request).expect(201, "", "executed");
+        proxy.send(&request).assert_executed(201);
     }
     assert_eq!(upstream.executions("k1"), 4);
 }
@@ -381,7 +375,7 @@ fn outage(mut backend: Backend) {
     let proxy = backend.proxy(&upstream).start();
     proxy
         .send(&Req::pay("k1"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     let id = id_of(&single_record(&proxy, "state=unknown"));
     backend.kill();
     expect_problem(get(&proxy, "/records"), 503, "store");

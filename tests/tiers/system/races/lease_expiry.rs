@@ -64,20 +64,20 @@ fn late_response(backend: &Backend) {
     setup
         .other
         .send_until_not(&request, "in-progress")
-        .expect(409, "outcome-unknown", "unknown");
+        .assert_problem(409, "outcome-unknown", "unknown");
     setup
         .other
         .send(&request)
-        .expect(409, "outcome-unknown", "unknown");
+        .assert_problem(409, "outcome-unknown", "unknown");
     assert_eq!(setup.upstream.executions("k1"), 1);
     setup.latch.open();
     setup.owner.sigcont();
     let first = setup.client.response();
-    first.expect(201, "", "executed");
+    first.assert_executed(201);
     assert_eq!(first.text(), "late response");
     for proxy in [&setup.owner, &setup.other] {
         let replay = proxy.send(&request);
-        replay.expect(201, "", "replayed");
+        replay.assert_replayed(201);
         assert_eq!(replay.text(), "late response");
     }
     assert_eq!(setup.upstream.executions("k1"), 1);
@@ -89,20 +89,20 @@ fn late_renewal(backend: &Backend) {
     setup
         .other
         .send_until_not(&request, "in-progress")
-        .expect(409, "outcome-unknown", "unknown");
+        .assert_problem(409, "outcome-unknown", "unknown");
     // The owner's next renewal must not turn the unknown record back into a claim.
     setup.owner.sigcont();
     setup
         .owner
         .send(&request)
-        .expect(409, "outcome-unknown", "unknown");
+        .assert_problem(409, "outcome-unknown", "unknown");
     setup
         .other
         .send(&request)
-        .expect(409, "outcome-unknown", "unknown");
+        .assert_problem(409, "outcome-unknown", "unknown");
     setup.latch.open();
-    setup.client.response().expect(201, "", "executed");
-    setup.other.send(&request).expect(201, "", "replayed");
+    setup.client.response().assert_executed(201);
+    setup.other.send(&request).assert_replayed(201);
     assert_eq!(setup.upstream.executions("k1"), 1);
 }
 
@@ -115,14 +115,14 @@ fn released_takeover(backend: &Backend) {
     setup
         .other
         .send_until_not(&request, "in-progress")
-        .expect(429, "", "released");
+        .assert_released(429);
     setup.latch.open();
     setup.owner.sigcont();
     let first = setup.client.response();
-    first.expect(201, "", "executed");
+    first.assert_executed(201);
     assert_eq!(first.text(), "late response");
     let replay = setup.other.send(&request);
-    replay.expect(201, "", "replayed");
+    replay.assert_replayed(201);
     assert_eq!(replay.text(), "late response");
     assert_eq!(setup.upstream.executions("k1"), 1);
 }
@@ -165,8 +165,8 @@ fn racing_takeovers(backend: &Backend) {
     assert!(responses.iter().all(|response| response.text() == "second"));
     setup.latch.open();
     setup.owner.sigcont();
-    setup.client.response().expect(201, "", "unrecorded");
-    setup.owner.send(&request).expect(201, "", "replayed");
+    setup.client.response().assert_marked(201, "unrecorded");
+    setup.owner.send(&request).assert_replayed(201);
     assert_eq!(setup.upstream.executions("k1"), 2);
 }
 
@@ -191,10 +191,10 @@ fn long_execution(backend: &Backend) {
         assert!(client.is_silent_for(std::time::Duration::from_secs(10)));
         proxy
             .send(&Req::pay("k1"))
-            .expect(409, "in-progress", "in-progress");
+            .assert_problem(409, "in-progress", "in-progress");
         latch.open();
-        client.response().expect(201, "", "executed");
-        proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+        client.response().assert_executed(201);
+        proxy.send(&Req::pay("k1")).assert_replayed(201);
         assert_eq!(upstream.executions("k1"), 1, "{url}");
     });
 }
@@ -217,12 +217,12 @@ fn expiry_after_claim(backend: &Backend) {
     });
     other
         .send_until_not(&Req::pay("k1"), "in-progress")
-        .expect(201, "", "executed");
+        .assert_executed(201);
     owner.sigcont();
     let first = client.response();
     assert_eq!(upstream.executions("k1"), 1, "{first:?}");
     if first.status != 503 {
-        first.expect(201, "", "replayed");
+        first.assert_replayed(201);
     }
 }
 
@@ -254,6 +254,6 @@ fn kill_before_storing(backend: &Backend) {
     proxy.restart();
     proxy
         .send_until_not(&request, "in-progress")
-        .expect(409, "outcome-unknown", "unknown");
+        .assert_problem(409, "outcome-unknown", "unknown");
     assert_eq!(upstream.executions("k1"), 1);
 }

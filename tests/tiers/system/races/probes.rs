@@ -30,7 +30,7 @@ fn two_probing_instances(backend: &Backend) {
     let proxies = [start_proxy(), start_proxy()];
     proxies[0]
         .send(&Req::pay("k1"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     upstream.set_script(by_method(pay, move |exchange| {
         script_latch.wait();
         not_found(exchange);
@@ -54,7 +54,7 @@ fn two_probing_instances(backend: &Backend) {
     for proxy in &proxies {
         proxy
             .send_until_not(&Req::pay("k1"), "in-progress")
-            .expect(201, "", "replayed");
+            .assert_replayed(201);
     }
 }
 
@@ -93,10 +93,10 @@ fn late_response_during_probe(backend: &Backend, probe_status: u16) {
     get.wait_for_waiters(1);
     post.open();
     owner.sigcont();
-    first.response().expect(201, "", "executed");
+    first.response().assert_executed(201);
     get.open();
     let retry = retries.join().unwrap();
-    retry.expect(201, "", "replayed");
+    retry.assert_replayed(201);
     assert_eq!(retry.text(), "real response");
     assert_eq!(upstream.executions("k1"), 1);
 }
@@ -130,7 +130,7 @@ fn late_response_after_probe(backend: &Backend, status: u16, message: &str) {
     owner.sigstop();
     other
         .send_until_not(&request, "in-progress")
-        .expect(200, "", "replayed");
+        .assert_replayed(200);
     let records = Req::get("/records?state=completed")
         .auth(ADMIN_TOKEN)
         .send(other.admin())
@@ -150,7 +150,7 @@ fn late_response_after_probe(backend: &Backend, status: u16, message: &str) {
     );
     post.open();
     owner.sigcont();
-    first.response().expect(status, "", "unrecorded");
+    first.response().assert_marked(status, "unrecorded");
     let event = owner.wait_log(message, |event| event.to_string().contains(message));
     assert_eq!(
         (&event["level"], log_field(&event, "audit")),
@@ -164,7 +164,7 @@ fn late_response_after_probe(backend: &Backend, status: u16, message: &str) {
     );
     // The probe's response has already been replayed, so it must not change.
     let retry = owner.send(&request);
-    retry.expect(200, "", "replayed");
+    retry.assert_replayed(200);
     assert_eq!(
         (retry.text().as_str(), upstream.executions("k1")),
         ("probe response", 1)
@@ -214,14 +214,16 @@ fn record_changes_during_probe(backend: &Backend) {
     get.wait_for_waiters(1);
     post.open();
     owner.sigcont();
-    first.response().expect(502, "outcome-unknown", "unknown");
+    first
+        .response()
+        .assert_problem(502, "outcome-unknown", "unknown");
     get.open();
     // The owner has only just recorded the unknown outcome, so the earlier probe does not apply to
     // it.
     retries
         .join()
         .unwrap()
-        .expect(409, "outcome-unknown", "unknown");
+        .assert_problem(409, "outcome-unknown", "unknown");
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -250,9 +252,9 @@ fn request_in_flight(backend: &Backend) {
     });
     proxy
         .send(&Req::pay("k1"))
-        .expect(409, "outcome-unknown", "unknown");
+        .assert_problem(409, "outcome-unknown", "unknown");
     latch.open();
-    client.response().expect(201, "", "executed");
-    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    client.response().assert_executed(201);
+    proxy.send(&Req::pay("k1")).assert_replayed(201);
     assert_eq!(upstream.executions("k1"), 1);
 }

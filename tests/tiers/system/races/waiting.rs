@@ -19,7 +19,7 @@ fn waiter_on_another_instance(backend: &Backend) {
     let mut waiter = Req::pay("k1").begin(proxies[1].address());
     proxies[1].wait_for_waiters(1);
     latch.open();
-    first.response().expect(201, "", "executed");
-    waiter.response().expect(201, "", "replayed");
+    first.response().assert_executed(201);
+    waiter.response().assert_replayed(201);
     assert_eq!(upstream.executions("k1"), 1);
 }

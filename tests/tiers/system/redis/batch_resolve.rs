@@ -100,11 +100,9 @@ fn fifty_payments_in_flight_at_a_crash_are_resolved_with_two_commands() {
         ));
         assert!(output.contains(summary), "{output}");
         for order in 0..50 {
-            proxy.send(&payment(order)).expect(
-                201,
-                "",
-                if order < 25 { "replayed" } else { retried },
-            );
+            proxy
+                .send(&payment(order))
+                .assert_marked(201, if order < 25 { "replayed" } else { retried });
             assert_eq!(upstream.executions(&format!("key-{order}")), 1);
         }
         assert_eq!(upstream.executions_total(), 50);
@@ -129,7 +127,7 @@ fn details_survive_renewal_and_take_no_space_after_completion() {
     });
     assert_eq!(records(&proxy, &[])[0]["request_id"], "req-9");
     latch.open();
-    client.response().expect(201, "", "executed");
+    client.response().assert_executed(201);
     // Format version 1 has no request details.
     assert!(
         server

@@ -38,9 +38,9 @@ fn record_lost_during_execution_is_recreated() {
     upstream.wait_executions(1);
     redis.command(&["FLUSHALL"]);
     latch.open();
-    client.response().expect(201, "", "executed");
+    client.response().assert_executed(201);
     let retry = proxy.send(&request);
-    retry.expect(201, "", "replayed");
+    retry.assert_replayed(201);
     assert_eq!(retry.text(), "paid");
     assert_eq!(upstream.executions("vanished"), 1);
 
@@ -63,9 +63,9 @@ fn record_lost_during_execution_is_recreated() {
     proxy.wait_until("the claim is recreated", || !redis.record_keys().is_empty());
     proxy
         .send(&request)
-        .expect(409, "in-progress", "in-progress");
+        .assert_problem(409, "in-progress", "in-progress");
     latch.open();
-    client.response().expect(201, "", "executed");
+    client.response().assert_executed(201);
     assert_eq!(upstream.executions("renewed"), 1);
 }
 
@@ -95,14 +95,14 @@ fn failed_completion_write_is_reported_as_unrecorded() {
     relay.cut();
     latch.release_one();
     let first = client.response();
-    first.expect(201, "", "unrecorded");
+    first.assert_marked(201, "unrecorded");
     assert_eq!(first.text(), "paid");
     proxy
         .send(&request)
-        .expect(503, "store-unavailable", "not-executed");
+        .assert_problem(503, "store-unavailable", "not-executed");
     relay.restore();
     let retry = proxy.send_until_settled(&request);
-    retry.expect(201, "", "replayed");
+    retry.assert_replayed(201);
     assert_eq!(retry.text(), "paid");
     assert_eq!(upstream.executions("away"), 1);
 
@@ -119,15 +119,15 @@ fn failed_completion_write_is_reported_as_unrecorded() {
     }));
     other
         .send_until_not(&request, "in-progress")
-        .expect(201, "", "executed");
+        .assert_executed(201);
     slow.sigcont();
     latch.release_one();
     let first = client.response();
-    first.expect(201, "", "unrecorded");
+    first.assert_marked(201, "unrecorded");
     assert_eq!(first.text(), "paid");
     for proxy in [&slow, &other] {
         let retry = proxy.send(&request);
-        retry.expect(201, "", "replayed");
+        retry.assert_replayed(201);
         assert_eq!(retry.text(), "the new owner's");
     }
     assert_eq!(

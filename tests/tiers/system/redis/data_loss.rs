@@ -17,7 +17,7 @@ fn expect_quarantined(proxy: &Proxy, upstream: &Upstream, key: &str) {
     let before = upstream.executions(key);
     proxy
         .send(&Req::pay(key))
-        .expect(503, "store-unavailable", "not-executed");
+        .assert_problem(503, "store-unavailable", "not-executed");
     assert_eq!(upstream.executions(key), before, "{key}");
 }
 
@@ -37,7 +37,7 @@ fn flush_is_detected_by_the_next_claim_on_every_instance() {
         let upstream = Upstream::payments();
         let proxy = || Proxy::builder(&upstream).store(&redis.url()).start();
         let (one, two) = (proxy(), proxy());
-        one.send(&Req::pay("k1")).expect(201, "", "executed");
+        one.send(&Req::pay("k1")).assert_executed(201);
         redis.command(&[flush]);
         expect_quarantined(&one, &upstream, "k1");
         expect_quarantined(&two, &upstream, "k1");
@@ -66,7 +66,7 @@ fn unacknowledged_claim_after_flush_is_not_used() {
         .store(&url)
         .set("store", "timeout = \"600ms\"")
         .start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     // Each claim attempt adds its index entry. A rebuild cannot, because it receives no replies.
     proxy.wait_log_text("built the index");
     let claims = || redis.calls("zadd");
@@ -79,7 +79,7 @@ fn unacknowledged_claim_after_flush_is_not_used() {
     relay.restore();
     retry
         .response()
-        .expect(503, "store-unavailable", "not-executed");
+        .assert_problem(503, "store-unavailable", "not-executed");
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -102,8 +102,8 @@ fn request_in_flight_during_flush_completes_and_is_stored() {
     redis.command(&["FLUSHALL"]);
     expect_loss_reported(&proxy, "flushed");
     latch.open();
-    client.response().expect(201, "", "executed");
-    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    client.response().assert_executed(201);
+    proxy.send(&Req::pay("k1")).assert_replayed(201);
     expect_quarantined(&proxy, &upstream, "k2");
     assert_eq!(upstream.executions("k1"), 1);
 }
@@ -116,7 +116,7 @@ fn restart_without_data_is_detected_and_not_bypassed() {
         .store(&redis.url())
         .defaults("store_down = \"bypass\"")
         .start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     redis.restart();
     proxy.wait_until("data loss is detected", || {
         proxy.admin_get("/readyz").text().contains("data loss")
@@ -130,7 +130,7 @@ fn restart_without_data_is_detected_and_not_bypassed() {
     });
     proxy
         .send(&Req::pay("k1"))
-        .expect(503, "store-unavailable", "not-executed");
+        .assert_problem(503, "store-unavailable", "not-executed");
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -139,14 +139,14 @@ fn restart_with_data_is_not_data_loss() {
     let mut redis = RedisServer::start();
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     redis.restart();
     proxy
         .send_until_settled(&Req::pay("k1"))
-        .expect(201, "", "replayed");
+        .assert_replayed(201);
     proxy
         .send_until_settled(&Req::pay("k2"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     assert!(
         !mentions_data_loss(&proxy.log_text()),
         "{}",
@@ -159,9 +159,9 @@ fn rollback_to_an_old_snapshot_is_detected() {
     let mut redis = RedisServer::start_with(&["--dbfilename", "dump.rdb"]);
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
-    proxy.send(&Req::pay("k0")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k0")).assert_executed(201);
     redis.command(&["SAVE"]);
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     redis.restart();
     proxy.wait_until("data loss is detected", || {
         proxy.admin_get("/readyz").text().contains("data loss")
@@ -169,7 +169,7 @@ fn rollback_to_an_old_snapshot_is_detected() {
     expect_quarantined(&proxy, &upstream, "k1");
     expect_loss_reported(&proxy, "rolled back acknowledged writes");
     // Records in the snapshot are still replayed.
-    proxy.send(&Req::pay("k0")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("k0")).assert_replayed(201);
     assert_eq!(
         (upstream.executions("k0"), upstream.executions("k1")),
         (1, 1)
@@ -181,7 +181,7 @@ fn eviction_is_detected() {
     let redis = RedisServer::start();
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     redis.command(&["CONFIG", "SET", "maxmemory-policy", "volatile-ttl"]);
     redis.command(&["CONFIG", "SET", "maxmemory", "1mb"]);
     redis.command(&["SET", "filler", "x", "PX", "100000"]);
@@ -200,7 +200,7 @@ fn first_start_and_proxy_restart_are_not_data_loss() {
     let upstream = Upstream::payments();
     for key in ["k1", "k2"] {
         let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
-        proxy.send(&Req::pay(key)).expect(201, "", "executed");
+        proxy.send(&Req::pay(key)).assert_executed(201);
         assert!(
             !mentions_data_loss(&proxy.log_text()),
             "{}",
@@ -216,7 +216,7 @@ fn interrupted_first_start_is_not_data_loss() {
         redis.command(&["SET", key, ""]);
     }
     let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     assert!(
         !mentions_data_loss(&proxy.log_text()),
         "{}",
@@ -228,10 +228,7 @@ fn interrupted_first_start_is_not_data_loss() {
 fn partition_lost_while_no_instance_ran_is_detected() {
     let (redis, upstream) = (RedisServer::start(), Upstream::payments());
     let builder = || Proxy::builder(&upstream).store(&redis.url());
-    builder()
-        .start()
-        .send(&Req::pay("k1"))
-        .expect(201, "", "executed");
+    builder().start().send(&Req::pay("k1")).assert_executed(201);
     let record_key = redis.record_keys().remove(0);
     let (prefix, _) = record_key.rsplit_once(':').unwrap();
     redis.command(&["DEL", &record_key, &format!("{prefix}:epoch")]);
@@ -284,10 +281,7 @@ fn rollback_of_polls_without_claims_is_detected() {
     redis.command(&["SAVE"]);
     let saved = count();
     // The instance that made the claim is gone by the time that it is lost.
-    builder()
-        .start()
-        .send(&Req::pay("k1"))
-        .expect(201, "", "executed");
+    builder().start().send(&Req::pay("k1")).assert_executed(201);
     idle.wait_until("a later poll is confirmed", || count() > saved + 1);
     redis.restart();
     expect_loss_reported(&idle, "rolled back acknowledged writes");
@@ -310,17 +304,17 @@ fn records_deleted_along_with_an_active_claim_are_data_loss() {
         exchange.pay();
     }));
     let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     let mut client = Req::pay("slow").begin(proxy.address());
     upstream.wait_requests(2);
     for record_id in redis.record_keys() {
         redis.command(&["DEL", &record_id]);
     }
     latch.open();
-    client.response().expect(201, "", "executed");
+    client.response().assert_executed(201);
     expect_quarantined(&proxy, &upstream, "k1");
     expect_loss_reported(&proxy, "deleted or evicted");
-    proxy.send(&Req::pay("slow")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("slow")).assert_replayed(201);
 }
 
 #[test]
@@ -348,14 +342,16 @@ fn owner_does_not_reexecute_a_deleted_claim() {
         proxy.wait_log_text("renewal recreated a missing claim");
         assert_eq!(redis.record_keys().len(), 1);
         if in_flight == "reject" {
-            retry.response().expect(409, "in-progress", "in-progress");
+            retry
+                .response()
+                .assert_problem(409, "in-progress", "in-progress");
         }
         latch.open();
-        first.response().expect(201, "", "executed");
+        first.response().assert_executed(201);
         if in_flight == "wait" {
-            retry.response().expect(201, "", "replayed");
+            retry.response().assert_replayed(201);
         }
-        proxy.send(&request).expect(201, "", "replayed");
+        proxy.send(&request).assert_replayed(201);
         assert_eq!(upstream.executions("k1"), 1, "{in_flight}");
     }
 }
@@ -377,8 +373,8 @@ fn operator_release_is_not_data_loss() {
         .body("{\"reason\": \"a test\", \"force\": true}");
     assert_eq!(release.send(proxy.admin()).status, 200);
     latch.open();
-    client.response().expect(201, "", "executed");
-    proxy.send(&Req::pay("k2")).expect(201, "", "executed");
+    client.response().assert_executed(201);
+    proxy.send(&Req::pay("k2")).assert_executed(201);
     assert_eq!(proxy.admin_get("/readyz").status, 200);
 }
 
@@ -395,7 +391,7 @@ fn release_through_another_instance_is_not_data_loss_for_the_whole_retention() {
             .start()
     };
     let (one, two) = (proxy(), proxy());
-    one.send(&Req::pay("k1")).expect(201, "", "executed");
+    one.send(&Req::pay("k1")).assert_executed(201);
     let record_id = redis.record_keys()[0]
         .rsplit(':')
         .next()
@@ -410,8 +406,7 @@ fn release_through_another_instance_is_not_data_loss_for_the_whole_retention() {
                return redis.call('EXPIRE', key, redis.call('TTL', key) - 3 * 86400)";
     assert_eq!(redis.command(&["EVAL", age, "0"]), ":1\r\n");
     redis.command(&["CLIENT", "KILL", "TYPE", "normal"]);
-    one.send_until_settled(&Req::pay("k2"))
-        .expect(201, "", "executed");
+    one.send_until_settled(&Req::pay("k2")).assert_executed(201);
     assert!(!mentions_data_loss(&one.log_text()), "{}", one.log_text());
 }
 
@@ -421,7 +416,7 @@ fn instance_started_after_a_flush_waits_for_older_instances() {
     let upstream = Upstream::payments();
     let builder = || Proxy::builder(&upstream).store(&redis.url());
     let old = builder().start();
-    old.send(&Req::pay("k1")).expect(201, "", "executed");
+    old.send(&Req::pay("k1")).assert_executed(201);
     old.sigstop();
     redis.command(&["FLUSHALL"]);
     let new = builder().skip_ready_wait().start();
@@ -450,14 +445,13 @@ fn takeover_and_release_by_another_instance_is_not_data_loss() {
     };
     let (one, two) = (proxy(), proxy());
     one.send(&Req::pay("k1"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     upstream.set_script(Script::on_request(|exchange| {
         exchange.respond(429, &[], b"later")
     }));
-    two.send(&Req::pay("k1")).expect(429, "", "released");
+    two.send(&Req::pay("k1")).assert_released(429);
     redis.command(&["CLIENT", "KILL", "TYPE", "normal"]);
     upstream.set_script(Script::pay());
-    one.send_until_settled(&Req::pay("k2"))
-        .expect(201, "", "executed");
+    one.send_until_settled(&Req::pay("k2")).assert_executed(201);
     assert!(!mentions_data_loss(&one.log_text()), "{}", one.log_text());
 }

@@ -37,7 +37,7 @@ fn release(proxy: &Proxy, redis_key: &str) {
 }
 
 fn expect_no_quarantine(proxy: &Proxy) {
-    proxy.send(&Req::pay("another")).expect(201, "", "executed");
+    proxy.send(&Req::pay("another")).assert_executed(201);
     assert!(
         !mentions_data_loss(&proxy.log_text()),
         "{}",
@@ -75,10 +75,10 @@ fn record_deleted_during_replay_is_not_reexecuted() {
         let relay = FaultRelay::start(redis.address());
         let upstream = large_response_upstream();
         let proxy = proxy_via(&upstream, &relay).defaults(policy).start();
-        proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+        proxy.send(&Req::pay("k1")).assert_executed(201);
         let redis_key = redis.record_keys().remove(0);
         let retry = interrupt_replay(&proxy, &relay, || drop(redis.command(&["DEL", &redis_key])));
-        retry.expect(503, "store-unavailable", "not-executed");
+        retry.assert_problem(503, "store-unavailable", "not-executed");
         assert_eq!(upstream.executions("k1"), 1);
         expect_no_quarantine(&proxy);
     }
@@ -91,15 +91,15 @@ fn record_replaced_during_replay_is_replayed_by_the_next_retry() {
     let upstream = large_response_upstream();
     let proxy = proxy_via(&upstream, &relay).start();
     let other = Proxy::builder(&upstream).store(&redis.url()).start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     let redis_key = redis.record_keys().remove(0);
     let retry = interrupt_replay(&proxy, &relay, || {
         redis.command(&["DEL", &redis_key]);
         // The other instance never read the record, so it cannot detect the loss.
-        other.send(&Req::pay("k1")).expect(201, "", "executed");
+        other.send(&Req::pay("k1")).assert_executed(201);
     });
-    retry.expect(503, "store-unavailable", "not-executed");
-    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    retry.assert_problem(503, "store-unavailable", "not-executed");
+    proxy.send(&Req::pay("k1")).assert_replayed(201);
     assert_eq!(upstream.executions("k1"), 2);
     expect_no_quarantine(&proxy);
 }
@@ -111,15 +111,15 @@ fn record_released_during_replay_is_executed_by_the_next_retry() {
     let upstream = large_response_upstream();
     let proxy = proxy_via(&upstream, &relay).start();
     let other = Proxy::builder(&upstream).store(&redis.url()).start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     let redis_key = redis.record_keys().remove(0);
-    interrupt_replay(&proxy, &relay, || release(&other, &redis_key)).expect(
+    interrupt_replay(&proxy, &relay, || release(&other, &redis_key)).assert_problem(
         503,
         "store-unavailable",
         "not-executed",
     );
     assert_eq!(upstream.executions("k1"), 1);
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     assert_eq!(upstream.executions("k1"), 2);
     expect_no_quarantine(&proxy);
 }
@@ -133,14 +133,14 @@ fn record_expiring_during_replay_is_reexecuted() {
         .set("upstream", "max_execution = \"60s\"")
         .defaults("retention = \"61s\"")
         .start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     let redis_key = redis.record_keys().remove(0);
     // Skip to the end of the retention period.
     redis.command(&["PEXPIRE", &redis_key, "3000"]);
     let retry = interrupt_replay(&proxy, &relay, || {
         proxy.wait_until("the record is gone", || redis.record_keys().is_empty());
     });
-    retry.expect(201, "", "executed");
+    retry.assert_executed(201);
     assert_eq!(upstream.executions("k1"), 2);
     expect_no_quarantine(&proxy);
 }
@@ -168,7 +168,7 @@ fn record_deleted_before_takeover_is_not_reexecuted() {
     let (redis, relay, upstream, proxy) = start_with_retry_policy();
     proxy
         .send(&Req::pay("k1"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     let name = redis.record_keys().remove(0);
     // Stall the takeover script.
     relay.hold_at(format!("{name}:tombstone").as_bytes());
@@ -178,7 +178,7 @@ fn record_deleted_before_takeover_is_not_reexecuted() {
     relay.restore();
     retry
         .response()
-        .expect(503, "store-unavailable", "not-executed");
+        .assert_problem(503, "store-unavailable", "not-executed");
     assert_eq!(upstream.executions("k1"), 1);
     assert!(redis.record_keys().is_empty(), "nothing was claimed");
     upstream.set_script(Script::pay());
@@ -212,7 +212,7 @@ fn interrupt_probe(
     let operator = Proxy::builder(&upstream).store(&redis.url()).start();
     proxy
         .send(&Req::pay("k1"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     let redis_key = redis.record_keys().remove(0);
     let servers = Arc::new(Mutex::new(Some((redis, operator))));
     let script_servers = Arc::clone(&servers);
@@ -239,7 +239,7 @@ fn record_deleted_during_probe_is_not_reexecuted() {
             interrupt_probe(probe_status, |redis, _, redis_key| {
                 drop(redis.command(&["DEL", redis_key]))
             });
-        retry.expect(503, "store-unavailable", "not-executed");
+        retry.assert_problem(503, "store-unavailable", "not-executed");
         assert_eq!(upstream.executions("k1"), 1, "{probe_status}");
         expect_no_quarantine(&proxy);
     }
@@ -249,9 +249,9 @@ fn record_deleted_during_probe_is_not_reexecuted() {
 fn record_released_during_probe_is_executed_by_the_next_retry() {
     let (proxy, upstream, retry, _servers) =
         interrupt_probe(404, |_, operator, redis_key| release(operator, redis_key));
-    retry.expect(503, "store-unavailable", "not-executed");
+    retry.assert_problem(503, "store-unavailable", "not-executed");
     assert_eq!(upstream.executions("k1"), 1);
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     assert_eq!(upstream.executions("k1"), 2);
     expect_no_quarantine(&proxy);
 }
@@ -299,7 +299,7 @@ fn expired_claim_lost_after_a_probe_confirmed_execution_is_not_reexecuted() {
     deleted.open();
     retry
         .response()
-        .expect(503, "store-unavailable", "not-executed");
+        .assert_problem(503, "store-unavailable", "not-executed");
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -325,9 +325,9 @@ fn store_failure_while_waiting_is_not_bypassed() {
     redis.kill();
     retry
         .response()
-        .expect(503, "store-unavailable", "not-executed");
+        .assert_problem(503, "store-unavailable", "not-executed");
     latch.open();
-    first.response().expect(201, "", "unrecorded");
+    first.response().assert_marked(201, "unrecorded");
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -360,7 +360,7 @@ fn with_replaced_claim(
     // Prevent a renewal from recreating the claim.
     relay.stall_requests();
     remove_claim(&redis, &two, &redis_key);
-    two.send(&Req::pay("k1")).expect(201, "", "executed");
+    two.send(&Req::pay("k1")).assert_executed(201);
     relay.restore();
     check(
         &one,
@@ -378,7 +378,7 @@ fn replaced_claim_is_logged_as_a_possible_duplicate() {
         "10m",
         |redis, _, redis_key| drop(redis.command(&["DEL", redis_key])),
         |one, upstream, finish| {
-            finish().expect(201, "", "unrecorded");
+            finish().assert_marked(201, "unrecorded");
             one.wait_log_text("the operation may have run twice");
             assert_eq!(upstream.executions("k1"), 2);
         },
@@ -395,7 +395,7 @@ fn claim_replaced_after_operator_release_is_not_data_loss() {
                 if lease == "6s" {
                     one.wait_log_text("taken over or resolved during execution");
                 }
-                finish().expect(201, "", "unrecorded");
+                finish().assert_marked(201, "unrecorded");
                 expect_no_quarantine(one);
             },
         );

@@ -29,7 +29,7 @@ fn healthy_redis_passes_and_is_not_modified() {
         "noeviction",
     ]);
     let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     let (record_keys, connections, bytes) = (
         redis.record_keys(),
         upstream.connections(),
@@ -241,11 +241,11 @@ fn documented_acl_matches_the_commands_sent() {
         .store(&url)
         .set("admin", "token = \"t\"")
         .start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
-    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
+    proxy.send(&Req::pay("k1")).assert_replayed(201);
     proxy
         .send(&Req::pay("k1").body("{\"amount\": 7}"))
-        .expect(422, "key-reused", "mismatch");
+        .assert_problem(422, "key-reused", "mismatch");
     let admin = proxy.admin_address();
     let list = ["keys", "list", "--admin", &admin, "--token", "t"];
     assert_eq!(run_cli(&list).code, 0);

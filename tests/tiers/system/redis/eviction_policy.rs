@@ -57,16 +57,13 @@ fn unreported_policy_must_be_confirmed_and_a_reported_one_takes_precedence() {
     );
 
     let allowed = proxy_behind(&relay, &upstream).set("store", "allow_eviction = true");
-    allowed
-        .start()
-        .send(&Req::pay("k1"))
-        .expect(201, "", "executed");
+    allowed.start().send(&Req::pay("k1")).assert_executed(201);
     assert_eq!(
         check_status(&doctor(&allowed.file()).1, "store eviction"),
         "warn"
     );
     let proxy = confirmed.start();
-    proxy.send(&Req::pay("k2")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k2")).assert_executed(201);
     assert!(
         row(&doctor(&confirmed.file()).1, "store eviction").contains("assumed to be noeviction")
     );
@@ -107,11 +104,11 @@ fn expect_full_until_memory_is_freed(
         assert!(proxy.admin_get("/readyz").text().contains("store: full"));
         proxy
             .send(&Req::pay("k"))
-            .expect(503, "store-unavailable", "not-executed");
+            .assert_problem(503, "store-unavailable", "not-executed");
     }
     redis.command(&["CONFIG", "SET", "maxmemory", "64mb"]);
     proxy.wait_ready();
-    proxy.send(&Req::pay("k")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k")).assert_executed(201);
     assert_eq!(upstream.executions("k"), 1);
     assert_eq!(redis.command(&["KEYS", "*:test"]), "*0\r\n");
 }

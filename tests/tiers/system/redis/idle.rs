@@ -49,7 +49,7 @@ fn idle_instance_sends_at_most_15_commands_per_second() {
     };
     proxy
         .send(&Req::pay("k1"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     let before = after_count(calls(&redis)[1] + 1);
     let after = after_count(before[1] + 2);
     // There is at most one poll per second, so this does not depend on the machine's speed.

@@ -78,7 +78,7 @@ fn measure_claims(
         while !is_done(times.len()) {
             let request = Req::pay(&format!("{round}-{client}-{}", times.len()));
             let started = Instant::now();
-            proxy.send(&request).expect(201, "", "executed");
+            proxy.send(&request).assert_executed(201);
             times.push(started.elapsed());
         }
         times
@@ -103,7 +103,7 @@ fn replay_while_claiming(proxy: &Proxy, upstream: &Upstream, keys: usize) {
         .collect();
     for (index, response) in responses.iter().enumerate() {
         let first = proxy.send(&request(index));
-        first.expect(200, "", "executed");
+        first.assert_executed(200);
         assert!(first.body == *response);
     }
     let before = measure_claims(proxy, &format!("alone-{keys}"), |sent| sent >= CLAIMS);
@@ -168,7 +168,7 @@ fn stalled_replay_does_not_block_claims() {
         .store(&url)
         .set("store", "timeout = \"5s\"")
         .start();
-    proxy.send(&request(0)).expect(200, "", "executed");
+    proxy.send(&request(0)).assert_executed(200);
     // Stall the read of the second chunk. A claim returns the first 16 KiB, and each chunk is 64
     // KiB.
     relay.hold_at(format!("\r\n{}\r\n", (16 + 64) << 10).as_bytes());
@@ -178,19 +178,19 @@ fn stalled_replay_does_not_block_claims() {
         for number in 0..20 {
             proxy
                 .send(&Req::pay(&format!("small-{number}")))
-                .expect(201, "", "executed");
+                .assert_executed(201);
             proxy
                 .send(&Req::pay(&format!("small-{number}")))
-                .expect(201, "", "replayed");
+                .assert_replayed(201);
         }
         // Detecting a mismatch does not require reading the stored response.
         proxy
             .send(&request(0).body("{}"))
-            .expect(422, "key-reused", "mismatch");
+            .assert_problem(422, "key-reused", "mismatch");
         assert!(!replaying.is_finished());
         relay.restore();
         let replay = replaying.join().unwrap();
-        replay.expect(200, "", "replayed");
+        replay.assert_replayed(200);
         assert!(replay.body == large_body("/large/0"));
     });
     assert_eq!(upstream.executions_total(), 21);
@@ -228,11 +228,7 @@ fn json_is_compressed_to_a_third_in_redis() {
         );
     }));
     let proxy = proxy(&upstream, &redis);
-    let length = proxy
-        .send(&Req::pay("k1"))
-        .expect(200, "", "executed")
-        .body
-        .len();
+    let length = proxy.send(&Req::pay("k1")).assert_executed(200).body.len();
     let stored = redis.command(&["STRLEN", &redis.record_keys()[0]]);
     let stored: usize = stored.trim_start_matches(':').trim().parse().unwrap();
     assert!(

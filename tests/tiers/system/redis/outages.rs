@@ -25,23 +25,23 @@ fn outage_returns_503_without_executing() {
     let mut redis = RedisServer::start();
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     redis.kill();
     let response = proxy.send(&Req::pay("k2"));
-    response.expect(503, "store-unavailable", "not-executed");
+    response.assert_problem(503, "store-unavailable", "not-executed");
     assert!(response.has_header("retry-after"));
     // Replays need the store too.
     proxy
         .send(&Req::pay("k1"))
-        .expect(503, "store-unavailable", "not-executed");
+        .assert_problem(503, "store-unavailable", "not-executed");
     // Unprotected requests are still forwarded.
-    proxy.send(&Req::get("/x")).expect(201, "", "");
+    proxy.send(&Req::get("/x")).assert_unmarked(201);
     proxy.wait_not_ready();
     assert_eq!(proxy.admin_get("/livez").status, 200);
     redis.restart();
     proxy.wait_ready();
-    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
-    proxy.send(&Req::pay("k2")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_replayed(201);
+    proxy.send(&Req::pay("k2")).assert_executed(201);
     assert_eq!(
         (upstream.executions("k1"), upstream.executions("k2")),
         (1, 1)
@@ -63,7 +63,7 @@ fn latency_over_half_of_the_timeout_is_no_outage() {
     for key in 0..7 {
         proxy
             .send(&Req::pay(&format!("k{key}")))
-            .expect(201, "", "executed");
+            .assert_executed(201);
     }
 
     assert_eq!(upstream.executions_total(), 7);
@@ -101,17 +101,17 @@ fn revoked_permission_stops_executions_until_restored() {
         .store(&redis.url().replace("://", "://proxy:secret@"))
         .start();
     latch.release_one();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     // This key is claimed before the revocation, but its outcome cannot be stored.
     let mut running = Req::pay("k2").begin(proxy.address());
     upstream.wait_requests(2);
     acl("-eval -evalsha");
     latch.open();
-    running.response().expect(201, "", "unrecorded");
+    running.response().assert_marked(201, "unrecorded");
     for key in ["k3", "k4", "k5"] {
         proxy
             .send(&Req::pay(key))
-            .expect(503, "store-unavailable", "not-executed");
+            .assert_problem(503, "store-unavailable", "not-executed");
         assert_eq!(upstream.executions(key), 0);
     }
     proxy.wait_not_ready();
@@ -124,10 +124,10 @@ fn revoked_permission_stops_executions_until_restored() {
     );
     acl("+eval +evalsha");
     proxy.wait_ready();
-    proxy.send(&Req::pay("k3")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k3")).assert_executed(201);
     proxy
         .send_until_settled(&Req::pay("k2"))
-        .expect(201, "", "replayed");
+        .assert_replayed(201);
     assert_eq!(
         (upstream.executions("k2"), upstream.executions("k3")),
         (1, 1)
@@ -164,7 +164,7 @@ fn existing_key_is_not_bypassed_when_its_read_is_denied() {
         .set("store", "timeout = \"500ms\"")
         .defaults("store_down = \"bypass\"")
         .start();
-    other.send(&Req::pay("k1")).expect(201, "", "executed");
+    other.send(&Req::pay("k1")).assert_executed(201);
     // A large record is read in further round trips after the conflicting claim.
     let name = redis.record_keys().remove(0);
     relay.hold_at(strlen_call(&name).as_bytes());
@@ -174,7 +174,7 @@ fn existing_key_is_not_bypassed_when_its_read_is_denied() {
     relay.restore();
     retry
         .response()
-        .expect(503, "store-unavailable", "not-executed");
+        .assert_problem(503, "store-unavailable", "not-executed");
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -187,7 +187,7 @@ fn full_redis_is_not_bypassed_when_the_key_lookup_fails() {
         .set("store", "timeout = \"500ms\"")
         .defaults("store_down = \"bypass\"")
         .start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     redis.command(&["CONFIG", "SET", "maxmemory", "1"]);
     // Redis rejects the claim, and the reply to the following read is lost.
     let name = redis.record_keys().remove(0);
@@ -196,8 +196,8 @@ fn full_redis_is_not_bypassed_when_the_key_lookup_fails() {
     relay.wait_lost_replies(1);
     // The proxy may repeat the read in time to find the record.
     match retry.status {
-        503 => retry.expect(503, "store-unavailable", "not-executed"),
-        _ => retry.expect(201, "", "replayed"),
+        503 => retry.assert_problem(503, "store-unavailable", "not-executed"),
+        _ => retry.assert_replayed(201),
     };
     assert_eq!(upstream.executions("k1"), 1);
 }
@@ -213,11 +213,11 @@ fn bypassed_request_is_marked_unprotected() {
         .store(&redis.url())
         .defaults("store_down = \"bypass\"")
         .start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     redis.kill();
     proxy.wait_not_ready();
     let response = proxy.send(&Req::pay("k2"));
-    response.expect(201, "", "unprotected");
+    response.assert_marked(201, "unprotected");
     assert!(
         !response.has_header("idempotent-replayed"),
         "the upstream's replay header must be removed"
@@ -225,7 +225,7 @@ fn bypassed_request_is_marked_unprotected() {
     assert_eq!(upstream.executions("k2"), 1);
     redis.restart();
     proxy.wait_ready();
-    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("k1")).assert_replayed(201);
 }
 
 #[test]
@@ -237,7 +237,7 @@ fn bypassed_request_withholds_its_key() {
     let proxy = config.defaults("key.forward = false").start();
     redis.kill();
     proxy.wait_not_ready();
-    proxy.send(&Req::pay("k")).expect(201, "", "unprotected");
+    proxy.send(&Req::pay("k")).assert_marked(201, "unprotected");
     assert_eq!(upstream.last_request().header("idempotency-key"), None);
 }
 
@@ -252,15 +252,17 @@ fn key_with_pending_outcome_write_is_not_bypassed() {
     redis.kill();
     proxy
         .send(&Req::pay("k1"))
-        .expect(503, "store-unavailable", "not-executed");
+        .assert_problem(503, "store-unavailable", "not-executed");
     latch.open();
-    client.response().expect(201, "", "unrecorded");
+    client.response().assert_marked(201, "unrecorded");
     for _ in 0..2 {
         proxy
             .send(&Req::pay("k1"))
-            .expect(503, "store-unavailable", "not-executed");
+            .assert_problem(503, "store-unavailable", "not-executed");
     }
-    proxy.send(&Req::pay("k2")).expect(201, "", "unprotected");
+    proxy
+        .send(&Req::pay("k2"))
+        .assert_marked(201, "unprotected");
     redis.restart();
     // Retries find the claim until the background write completes.
     proxy.wait_until("the response is stored", || {
@@ -278,15 +280,15 @@ fn indeterminate_claim_is_not_bypassed() {
         .set("store", "timeout = \"250ms\"")
         .defaults("store_down = \"bypass\"")
         .start();
-    proxy.send(&Req::pay("warm")).expect(201, "", "executed");
+    proxy.send(&Req::pay("warm")).assert_executed(201);
     relay.stall_replies();
     let response = proxy.send(&Req::pay("k1"));
-    response.expect(503, "store-unavailable", "not-executed");
+    response.assert_problem(503, "store-unavailable", "not-executed");
     assert_eq!(upstream.executions("k1"), 0);
     // Redis applied the claim. The proxy releases it once replies arrive again.
     relay.restore();
     let retry = proxy.send_until_settled(&Req::pay("k1"));
-    retry.expect(201, "", "executed");
+    retry.assert_executed(201);
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -296,7 +298,7 @@ fn claim_with_lost_reply_executes_once() {
     let relay = FaultRelay::start(redis.address());
     let upstream = Upstream::payments();
     let proxy = proxy_via(&upstream, &relay).start();
-    proxy.send(&Req::pay("warm")).expect(201, "", "executed");
+    proxy.send(&Req::pay("warm")).assert_executed(201);
     for round in 1..=5 {
         relay.lose_reply_to(b"SET");
         let key = format!("k{round}");
@@ -305,8 +307,8 @@ fn claim_with_lost_reply_executes_once() {
         // The proxy either repeats the claim and finds its own token, or returns 503 without
         // executing.
         match first.status {
-            201 => drop(first.expect(201, "", "executed")),
-            _ => drop(first.expect(503, "store-unavailable", "not-executed")),
+            201 => drop(first.assert_executed(201)),
+            _ => drop(first.assert_problem(503, "store-unavailable", "not-executed")),
         }
         let so_far = upstream.executions(&key);
         assert_eq!(so_far, usize::from(first.status == 201));
@@ -336,7 +338,7 @@ fn completion_with_lost_reply_is_retried() {
     relay.wait_lost_replies(1);
     proxy
         .send_until_not(&Req::pay("k1"), "in-progress")
-        .expect(201, "", "replayed");
+        .assert_replayed(201);
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -351,15 +353,15 @@ fn unrecorded_response_is_sent_and_stored_later() {
     relay.cut();
     latch.open();
     let first = client.response();
-    first.expect(201, "", "unrecorded");
+    first.assert_marked(201, "unrecorded");
     assert_eq!(first.text(), "{\"paid\":1}");
     proxy
         .send(&Req::pay("k1"))
-        .expect(503, "store-unavailable", "not-executed");
+        .assert_problem(503, "store-unavailable", "not-executed");
     relay.restore();
     proxy
         .send_until_settled(&Req::pay("k1"))
-        .expect(201, "", "replayed");
+        .assert_replayed(201);
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -380,10 +382,10 @@ fn failed_renewals_do_not_abort_the_execution() {
     proxy.wait_ready();
     proxy
         .send(&Req::pay("k1"))
-        .expect(409, "outcome-unknown", "unknown");
+        .assert_problem(409, "outcome-unknown", "unknown");
     latch.open();
-    client.response().expect(201, "", "executed");
-    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    client.response().assert_executed(201);
+    proxy.send(&Req::pay("k1")).assert_replayed(201);
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -395,18 +397,18 @@ fn unresponsive_store_returns_503() {
         .store(&redis.url())
         .set("store", "timeout = \"250ms\"")
         .start();
-    proxy.send(&Req::pay("warm")).expect(201, "", "executed");
+    proxy.send(&Req::pay("warm")).assert_executed(201);
     redis.pause();
     let started = Instant::now();
     proxy
         .send(&Req::pay("k1"))
-        .expect(503, "store-unavailable", "not-executed");
+        .assert_problem(503, "store-unavailable", "not-executed");
     let elapsed = started.elapsed();
     assert!(elapsed < Duration::from_secs(5), "{elapsed:?}");
     redis.resume();
     proxy
         .send_until_settled(&Req::pay("k1"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -423,11 +425,11 @@ fn proxy_starts_unready_without_its_store() {
     assert_eq!(proxy.admin_get("/livez").status, 200);
     proxy
         .send(&Req::pay("k1"))
-        .expect(503, "store-unavailable", "not-executed");
-    proxy.send(&Req::get("/x")).expect(201, "", "");
+        .assert_problem(503, "store-unavailable", "not-executed");
+    proxy.send(&Req::get("/x")).assert_unmarked(201);
     redis.restart();
     proxy.wait_ready();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -452,7 +454,7 @@ fn eviction_policy_is_rejected_at_startup_unless_allowed() {
         .store(&redis.url())
         .set("store", "allow_eviction = true")
         .start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
 }
 
 #[test]
@@ -473,7 +475,7 @@ fn wrong_password_is_rejected_at_startup() {
         "a password is never logged: {log}"
     );
     let proxy = Proxy::builder(&upstream).store(&url("right")).start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
 }
 
 #[test]
@@ -481,18 +483,18 @@ fn eviction_policy_set_at_runtime_suspends_claims_without_exiting() {
     let mut redis = RedisServer::start();
     let upstream = Upstream::payments();
     let mut proxy = Proxy::builder(&upstream).store(&redis.url()).start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     redis.command(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lru"]);
     // The policy is checked on each new connection.
     redis.command(&["CLIENT", "KILL", "TYPE", "normal"]);
     proxy.wait_not_ready();
     proxy
         .send(&Req::pay("k2"))
-        .expect(503, "store-unavailable", "not-executed");
+        .assert_problem(503, "store-unavailable", "not-executed");
     assert!(proxy.is_running());
     redis.command(&["CONFIG", "SET", "maxmemory-policy", "noeviction"]);
     proxy.wait_ready();
-    proxy.send(&Req::pay("k2")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k2")).assert_executed(201);
     redis.kill();
 }
 
@@ -526,9 +528,9 @@ fn every_lost_connection_is_reestablished() {
         for (thread, client) in clients.iter_mut().enumerate() {
             let key = format!("k{index}-{thread}");
             client.send(&Req::pay(&key).bytes());
-            client.response().expect(201, "", "executed");
+            client.response().assert_executed(201);
             client.send(&Req::pay(&key).bytes());
-            client.response().expect(201, "", "replayed");
+            client.response().assert_replayed(201);
             assert_eq!(upstream.executions(&key), 1);
         }
     }
@@ -549,7 +551,7 @@ fn unreadable_record_blocks_execution() {
             .defaults(policy)
             .start();
         let executed = upstream.executions("k1");
-        proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+        proxy.send(&Req::pay("k1")).assert_executed(201);
         let redis_key = only_record_key(&redis);
         for garbage in ["", "x", "\u{1}\u{2}\u{3}", "{\"state\":\"completed\"}"] {
             redis.command(&["SET", &redis_key, garbage, "KEEPTTL"]);
@@ -564,7 +566,7 @@ fn unreadable_record_blocks_execution() {
         redis.command(&["SET", &redis_key, "x"]);
         proxy
             .send(&Req::pay("k1"))
-            .expect(409, "outcome-unknown", "unknown");
+            .assert_problem(409, "outcome-unknown", "unknown");
         redis.command(&["DEL", &redis_key]);
         redis.command(&["RPUSH", &redis_key, "x"]);
         let response = proxy.send(&Req::pay("k1"));
@@ -607,16 +609,16 @@ fn full_or_read_only_redis_is_not_bypassed() {
         redis.command(fault);
         proxy
             .send(&Req::pay(key))
-            .expect(503, "store-unavailable", "not-executed");
+            .assert_problem(503, "store-unavailable", "not-executed");
         proxy.wait_not_ready();
         proxy
             .send(&Req::pay(key))
-            .expect(503, "store-unavailable", "not-executed");
+            .assert_problem(503, "store-unavailable", "not-executed");
         assert_eq!(upstream.executions(key), 0);
         redis.command(repair);
         proxy
             .send_until_settled(&Req::pay(key))
-            .expect(201, "", "executed");
+            .assert_executed(201);
         assert_eq!(upstream.executions(key), 1);
     }
 }
@@ -634,7 +636,7 @@ fn slow_redis_is_named_in_the_log() {
 
     proxy
         .send(&Req::pay("k1").header("X-Request-Id", "slow"))
-        .expect(503, "store-unavailable", "not-executed");
+        .assert_problem(503, "store-unavailable", "not-executed");
 
     let line = proxy.wait_log("the 503", |event| event["request_id"] == "slow");
     assert_eq!(line["cause"], "the store did not reply");
@@ -675,7 +677,7 @@ fn redis_that_refuses_connections_is_not_bypassed() {
             .store(&redis.url())
             .defaults("store_down = \"bypass\"")
             .start();
-        proxy.send(&Req::pay("known")).expect(201, "", "executed");
+        proxy.send(&Req::pay("known")).assert_executed(201);
         // This connection stays open, as the only client.
         let mut admin = TcpStream::connect(("127.0.0.1", redis.port())).unwrap();
         let commands = format!("CONFIG SET {setting}\r\nCLIENT KILL TYPE normal\r\n");
@@ -684,7 +686,7 @@ fn redis_that_refuses_connections_is_not_bypassed() {
         for key in ["known", "new"] {
             proxy
                 .send(&Req::pay(key))
-                .expect(503, "store-unavailable", "not-executed");
+                .assert_problem(503, "store-unavailable", "not-executed");
         }
         assert_eq!(upstream.executions_total(), 1, "{setting}");
     }
@@ -699,8 +701,8 @@ fn connects_over_unix_socket() {
     let proxy = Proxy::builder(&upstream)
         .store(&format!("redis+unix:{}", socket.display()))
         .start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
-    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
+    proxy.send(&Req::pay("k1")).assert_replayed(201);
 }
 
 #[test]
@@ -708,11 +710,11 @@ fn read_only_redis_is_unready_but_still_replays() {
     let redis = RedisServer::start();
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     redis.command(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
     proxy
         .send(&Req::pay("k2"))
-        .expect(503, "store-unavailable", "not-executed");
+        .assert_problem(503, "store-unavailable", "not-executed");
     proxy.wait_not_ready();
     proxy.wait_log("the rejected write", |event| {
         event["level"] == "ERROR" && event.to_string().contains("NOREPLICAS")
@@ -721,10 +723,10 @@ fn read_only_redis_is_unready_but_still_replays() {
     let recoveries = proxy.log_count("store is healthy again");
     // Continue for longer than a config check stays valid.
     for _ in 0..70 {
-        proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+        proxy.send(&Req::pay("k1")).assert_replayed(201);
         proxy
             .send(&Req::pay("k2"))
-            .expect(503, "store-unavailable", "not-executed");
+            .assert_problem(503, "store-unavailable", "not-executed");
         assert_eq!(proxy.admin_get("/readyz").status, 503);
         thread::sleep(Duration::from_millis(100));
     }
@@ -732,7 +734,7 @@ fn read_only_redis_is_unready_but_still_replays() {
     assert_eq!(proxy.log_count("store is healthy again"), recoveries);
     redis.command(&["CONFIG", "SET", "min-replicas-to-write", "0"]);
     proxy.wait_ready();
-    proxy.send(&Req::pay("k2")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k2")).assert_executed(201);
     assert_eq!(upstream.executions_total(), 2);
 }
 
@@ -741,7 +743,7 @@ fn maxclients_error_is_logged() {
     let redis = RedisServer::start();
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     // This connection survives `CLIENT KILL` and uses the only slot.
     let mut last = TcpStream::connect((Ipv4Addr::LOCALHOST, redis.port())).unwrap();
     last.write_all(b"CONFIG SET maxclients 1\r\nCLIENT KILL TYPE normal\r\n")
@@ -774,7 +776,7 @@ fn pending_outcome_is_not_reported_unknown_after_an_outage() {
         redis.kill();
         latch.open();
         for client in &mut clients {
-            client.response().expect(201, "", "unrecorded");
+            client.response().assert_marked(201, "unrecorded");
         }
         // Let all leases expire.
         thread::sleep(Duration::from_millis(3100));
@@ -814,10 +816,10 @@ fn request_that_waited_for_the_upstream_is_not_bypassed() {
 
     waiter
         .response()
-        .expect(503, "store-unavailable", "not-executed");
+        .assert_problem(503, "store-unavailable", "not-executed");
     proxy
         .send_until_settled(&Req::pay("new"))
-        .expect(201, "", "unprotected");
+        .assert_marked(201, "unprotected");
     assert_eq!(
         ["waiter", "new"].map(|key| upstream.executions(key)),
         [0, 1]

@@ -31,7 +31,7 @@ fn purge_and_reconnect(url: &str, nodes: &[RedisServer]) {
         for index in 0..150 {
             writer
                 .send_until_settled(&Req::pay(&format!("k{index}")))
-                .expect(201, "", "executed");
+                .assert_executed(201);
         }
     };
     pay_all();

@@ -21,9 +21,7 @@ fn each_loss_is_counted_once_and_claims_resume_after_the_configured_time() {
         redis.command(&["FLUSHALL"]);
         let request = Req::pay(&format!("k{count}"));
         proxy.wait_until("the loss is counted", || losses(&proxy) == count);
-        proxy
-            .send_until_settled(&request)
-            .expect(201, "", "executed");
+        proxy.send_until_settled(&request).assert_executed(201);
         assert_eq!(losses(&proxy), count);
     }
 }

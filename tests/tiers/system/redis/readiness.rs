@@ -109,7 +109,7 @@ fn startup_check_passes_while_redis_is_full_or_quarantined() {
     redis.command(&["CONFIG", "SET", "maxmemory", "0"]);
     let old = config.start();
     old.wait_ready();
-    old.send(&Req::pay("k1")).expect(201, "", "executed");
+    old.send(&Req::pay("k1")).assert_executed(201);
     redis.command(&["CONFIG", "SET", "maxmemory", "1"]);
     start("store: ");
     redis.command(&["CONFIG", "SET", "maxmemory", "0"]);

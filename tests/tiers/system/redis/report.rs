@@ -24,7 +24,7 @@ fn data_loss_outlasts_its_quarantine() {
         .store(&redis.url())
         .set("store", "quarantine = '3s'")
         .start();
-    proxy.send(&Req::pay("k")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k")).assert_executed(201);
     proxy.expect_no_problem();
 
     redis.command(&["FLUSHDB"]);
@@ -73,7 +73,7 @@ fn outage_gives_the_reason_of_readyz_and_counts_bypasses() {
     for _ in 0..2 {
         proxy
             .send_until_not(&Req::pay("k"), "store-unavailable")
-            .expect(201, "", "unprotected");
+            .assert_marked(201, "unprotected");
     }
     let text = wait_for_problems(&proxy, &["store-unavailable", "bypassed"]);
     assert!(text.contains("problem: 2 requests bypassed"), "{text}");
@@ -92,7 +92,7 @@ fn only_an_old_unknown_outcome_is_a_problem() {
     for key in ["a", "b"] {
         proxy
             .send(&Req::pay(key))
-            .expect(502, "outcome-unknown", "unknown");
+            .assert_problem(502, "outcome-unknown", "unknown");
     }
     proxy.wait_until("both are counted", || {
         Scrape::fetch(&proxy).sum("oncegate_unknown_records") == 2.0

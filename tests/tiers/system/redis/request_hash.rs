@@ -19,13 +19,13 @@ fn reconnect_after_the_window_does_not_suspend_new_keys() {
     let proxy = with_window(Proxy::builder(&upstream).store(&redis.url()), "100ms").start();
     proxy
         .send(&Req::post("/pay").auth("a"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     proxy.wait_until("the record expires", || redis.record_keys().is_empty());
     redis.kill();
     redis.restart();
     proxy
         .send_until_settled(&Req::pay("k1"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     assert!(
         !mentions_data_loss(&proxy.log_text()),
         "{}",
@@ -48,17 +48,15 @@ fn reconnect_after_a_takeover_by_another_instance_does_not_suspend_new_keys() {
     let request = Req::post("/pay").auth("a");
     first
         .send(&request)
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     upstream.set_script(Script::on_request(|exchange| exchange.pay()));
-    second
-        .send_until_settled(&request)
-        .expect(201, "", "executed");
+    second.send_until_settled(&request).assert_executed(201);
     second.wait_until("the record expires", || redis.record_keys().is_empty());
     redis.kill();
     redis.restart();
     first
         .send_until_settled(&Req::pay("k1"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     assert!(
         !mentions_data_loss(&first.log_text()),
         "{}",

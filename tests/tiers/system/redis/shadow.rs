@@ -27,7 +27,7 @@ fn store_outage_does_not_affect_requests() {
     relay.stall_requests();
     let started = Instant::now();
     for key in ["k1", "k1", "k2"] {
-        proxy.send(&Req::pay(key)).expect(201, "", "");
+        proxy.send(&Req::pay(key)).assert_unmarked(201);
     }
     // Requests must not wait for the store, which would take at least a second each.
     assert!(
@@ -39,7 +39,7 @@ fn store_outage_does_not_affect_requests() {
         shadow_stats(&proxy)["not_observed"] == 3
     });
     relay.cut();
-    proxy.send(&Req::pay("k3")).expect(201, "", "");
+    proxy.send(&Req::pay("k3")).assert_unmarked(201);
     assert_eq!(
         (upstream.executions("k1"), upstream.executions_total()),
         (2, 4)
@@ -64,7 +64,7 @@ fn unusable_redis_does_not_stop_a_shadow_instance_and_prevents_a_reload_to_enfor
         let enforcing = Proxy::builder(&upstream).store(&redis.url().replace("://", "://:secret@"));
         let proxy = enforcing.clone().defaults("mode = \"shadow\"").start();
         proxy.wait_log_text("the store cannot be used");
-        proxy.send(&Req::pay("k1")).expect(201, "", "");
+        proxy.send(&Req::pay("k1")).assert_unmarked(201);
 
         assert!(
             proxy
@@ -76,7 +76,7 @@ fn unusable_redis_does_not_stop_a_shadow_instance_and_prevents_a_reload_to_enfor
         proxy.wait_until("the reload succeeds", || proxy.reload(&enforcing).is_ok());
         proxy
             .send_until_settled(&Req::pay("k2"))
-            .expect(201, "", "executed");
+            .assert_executed(201);
         assert_eq!(upstream.executions("k2"), 1);
     }
 }

@@ -31,7 +31,7 @@ fn request_claimed_after_grace_is_not_sent() {
     proxy
         .send_until_reused(&upstream, Req::pay)
         .1
-        .expect(201, "", "executed");
+        .assert_executed(201);
     redis.pause();
     let mut client = Req::pay("late").begin(proxy.address());
     assert!(
@@ -44,7 +44,7 @@ fn request_claimed_after_grace_is_not_sent() {
     redis.resume();
     // On a slow machine, the process may exit before responding.
     if let Some(response) = client.try_response_to("POST") {
-        response.expect(503, "draining", "not-executed");
+        response.assert_problem(503, "draining", "not-executed");
     }
     assert_eq!(proxy.wait_exit(Duration::from_secs(10)), 0);
     assert_eq!(upstream.executions("late"), 0);

@@ -33,10 +33,7 @@ fn last_byte_is_sent_after_the_response_is_stored() {
     redis.resume();
     assert_eq!(client.read_exactly(1), b"!");
     assert_eq!(
-        proxy
-            .send(&Req::pay("k"))
-            .expect(201, "", "replayed")
-            .text(),
+        proxy.send(&Req::pay("k")).assert_replayed(201).text(),
         "first!"
     );
     assert_eq!(upstream.executions("k"), 1);
@@ -60,14 +57,14 @@ fn http_1_0_client_is_told_that_a_body_of_unknown_length_was_not_stored() {
     redis.pause();
     latch.open();
     assert_eq!(
-        client.response().expect(200, "", "unrecorded").text(),
+        client.response().assert_marked(200, "unrecorded").text(),
         "first"
     );
     redis.resume();
     assert_eq!(
         proxy
             .send_until_settled(&Req::pay("k"))
-            .expect(200, "", "replayed")
+            .assert_replayed(200)
             .text(),
         "first"
     );

@@ -40,7 +40,7 @@ fn index_adds_no_round_trip() {
             let before = relay.requests();
             proxy
                 .send(&Req::pay(&format!("{prefix}{number}")))
-                .expect(201, "", status);
+                .assert_marked(201, status);
             relay.requests() - before
         };
         (0..30).map(count).min().unwrap()
@@ -68,7 +68,7 @@ fn claim_whose_reply_never_arrived_is_counted_until_resolved() {
         .store(&url)
         .defaults("lease = \"6s\"")
         .start();
-    killed.send(&Req::pay("k0")).expect(201, "", "executed");
+    killed.send(&Req::pay("k0")).assert_executed(201);
     redis.command(&["CONFIG", "RESETSTAT"]);
     relay.stall_replies();
     let _client = Req::pay("k1").begin(killed.address());
@@ -105,7 +105,7 @@ fn claim_whose_reply_never_arrived_is_counted_until_resolved() {
         [0.0; 2]
     );
     assert_eq!(survivor.log_count("found an expired claim"), 1);
-    survivor.send(&Req::pay("k1")).expect(201, "", "executed");
+    survivor.send(&Req::pay("k1")).assert_executed(201);
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -151,7 +151,7 @@ fn outcome_that_waited_for_the_store_is_not_counted_after_the_outage() {
     );
     observer
         .send_until_settled(&Req::pay("k1"))
-        .expect(201, "", "replayed");
+        .assert_replayed(201);
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -166,7 +166,7 @@ fn lost_index_hides_no_record_and_clears_no_warning() {
     for key in ["k1", "k2", "k3"] {
         proxy
             .send(&Req::pay(key))
-            .expect(502, "outcome-unknown", "unknown");
+            .assert_problem(502, "outcome-unknown", "unknown");
     }
     redis.command(&["EXPIRE", &redis.record_keys()[0], "3600"]);
     proxy.wait_until("one record is expiring", || {
@@ -198,7 +198,7 @@ fn lost_index_hides_no_record_and_clears_no_warning() {
     proxy.wait_log_text("cannot maintain the index");
     proxy
         .send(&Req::pay("k1"))
-        .expect(409, "outcome-unknown", "unknown");
+        .assert_problem(409, "outcome-unknown", "unknown");
 
     redis.command(&["ACL", "SETUSER", "default", "+zadd"]);
     wait_index_complete(&proxy, 1.0);
@@ -217,7 +217,7 @@ fn operator_can_request_a_rebuild() {
     wait_index_complete(&proxy, 1.0);
     proxy
         .send(&Req::pay("k1"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     let id = id_of(&single_record(&proxy, "state=unknown"));
     let index = &key_beside("oncegate", &id, "unresolved");
     redis.command(&[

@@ -26,7 +26,7 @@ fn expect_unsupported(url: &str, relay: &FaultRelay) {
     proxy.wait_log_text(ERROR);
     proxy
         .send(&Req::pay("k1"))
-        .expect(503, "store-unavailable", "not-executed");
+        .assert_problem(503, "store-unavailable", "not-executed");
     assert_eq!(upstream.executions_total(), 0);
 
     let (code, log) = config.start_expecting_exit();

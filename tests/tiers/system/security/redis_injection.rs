@@ -34,11 +34,11 @@ fn requests_cannot_inject_redis_commands() {
         "FLUSHALL;*1$8FLUSHALL'return(1)--",
         "a\\\\r\\\\nFLUSHALL\\\\r\\\\n$5 }{",
     ] {
-        proxy.send(&hostile(key)).expect(201, "", "executed");
+        proxy.send(&hostile(key)).assert_executed(201);
     }
     proxy
         .send(&hostile("a\\r\\nFLUSHALL"))
-        .expect(400, "key-invalid", "not-executed");
+        .assert_problem(400, "key-invalid", "not-executed");
     redis.command(&["ECHO", "the end"]);
     let mut commands = Vec::new();
     loop {

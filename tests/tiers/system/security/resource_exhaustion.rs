@@ -17,7 +17,7 @@ fn tiny_chunks_and_huge_chunk_extensions_use_bounded_memory() {
     let mut client = proxy.send_raw(tiny);
     // A debug build needs several seconds of CPU time for this many chunks.
     client.raw_socket().1.set_read_timeout(Some(3 * DEADLINE));
-    client.response().expect(201, "", "executed");
+    client.response().assert_executed(201);
     assert_eq!(upstream.last_request().body.bytes.len(), 100_000);
 
     let mut endless = Req::pay("endless")

@@ -35,12 +35,12 @@ fn fill(proxy: &Proxy, upstream: &Upstream, prefix: &str) -> usize {
         let key = format!("{prefix}{index}");
         let response = proxy.send(&Req::pay(&key));
         if response.status == 503 {
-            response.expect(503, "store-unavailable", "not-executed");
+            response.assert_problem(503, "store-unavailable", "not-executed");
             assert!(response.has_header("retry-after"), "{response:?}");
             assert_eq!(upstream.executions(&key), 0);
             return index;
         }
-        response.expect(201, "", "executed");
+        response.assert_executed(201);
     }
     panic!("the store never filled up");
 }
@@ -60,9 +60,7 @@ fn full_embedded_store_rejects_new_keys_until_records_expire() {
         .route(PAY_ROUTE)
         .route(LONG_RETENTION_ROUTE)
         .start();
-    proxy
-        .send(&long_retention_request())
-        .expect(201, "", "executed");
+    proxy.send(&long_retention_request()).assert_executed(201);
     let mut slow = Req::pay("slow").begin(proxy.address());
     upstream.wait_executions(2);
     let count = fill(&proxy, &upstream, "k");
@@ -76,17 +74,17 @@ fn full_embedded_store_rejects_new_keys_until_records_expire() {
     proxy.wait_log("an error that names the setting", |event| {
         event["level"] == "ERROR" && event.to_string().contains("store.max_size")
     });
-    proxy.send(&Req::pay("k0")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("k0")).assert_replayed(201);
     proxy
         .send(&Req::pay("k0").body("other"))
-        .expect(422, "key-reused", "mismatch");
+        .assert_problem(422, "key-reused", "mismatch");
     latch.open();
     // The client may already have got 504, but the response is stored either way.
     let first = slow.response();
     assert!([201, 504].contains(&first.status), "{first:?}");
     proxy
         .send_until_not(&Req::pay("slow"), "in-progress")
-        .expect(201, "", "replayed");
+        .assert_replayed(201);
     // Space is reused once records expire.
     let deadline = std::time::Instant::now() + Duration::from_secs(60);
     while proxy.admin_get("/readyz").status != 200 {
@@ -96,10 +94,8 @@ fn full_embedded_store_rejects_new_keys_until_records_expire() {
         );
         std::thread::sleep(Duration::from_millis(50));
     }
-    proxy.send(&Req::pay("after")).expect(201, "", "executed");
-    proxy
-        .send(&long_retention_request())
-        .expect(201, "", "replayed");
+    proxy.send(&Req::pay("after")).assert_executed(201);
+    proxy.send(&long_retention_request()).assert_replayed(201);
 }
 
 /// Beside other routes, only a configured route can fill the whole store.
@@ -122,15 +118,15 @@ fn embedded_store_is_still_full_after_restart() {
     let restarted = proxy.config.clone().skip_ready_wait().start();
     restarted
         .send(&Req::pay("new"))
-        .expect(503, "store-unavailable", "not-executed");
-    restarted.send(&Req::pay("k0")).expect(201, "", "replayed");
+        .assert_problem(503, "store-unavailable", "not-executed");
+    restarted.send(&Req::pay("k0")).assert_replayed(201);
     drop(restarted);
     let larger = proxy
         .config
         .clone()
         .set("store", "max_size = \"4MiB\"")
         .start();
-    larger.send(&Req::pay("new")).expect(201, "", "executed");
+    larger.send(&Req::pay("new")).assert_executed(201);
     assert!(count > 3, "{count}");
 }
 
@@ -147,9 +143,9 @@ fn full_store_is_not_bypassed() {
     fill(&proxy, &upstream, "k");
     proxy
         .send(&Req::post("/bypass").auth("a").key("b").body("x"))
-        .expect(503, "store-unavailable", "not-executed");
+        .assert_problem(503, "store-unavailable", "not-executed");
     assert_eq!(upstream.executions("b"), 0);
-    proxy.send(&Req::pay("k0")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("k0")).assert_replayed(201);
 }
 
 #[test]
@@ -158,7 +154,7 @@ fn nearly_full_redis_rejects_new_keys_until_memory_is_freed() {
     let latch = Latch::new();
     let upstream = upstream(1000, &latch);
     let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     let mut slow = Req::pay("slow").begin(proxy.address());
     upstream.wait_executions(2);
     // Add 20 MiB of unrelated data.
@@ -180,13 +176,13 @@ fn nearly_full_redis_rejects_new_keys_until_memory_is_freed() {
     });
     proxy
         .send(&Req::pay("k2"))
-        .expect(503, "store-unavailable", "not-executed");
-    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+        .assert_problem(503, "store-unavailable", "not-executed");
+    proxy.send(&Req::pay("k1")).assert_replayed(201);
     latch.open();
-    slow.response().expect(201, "", "executed");
+    slow.response().assert_executed(201);
     redis.command(&["DEL", "filler"]);
     proxy.wait_ready();
-    proxy.send(&Req::pay("k2")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k2")).assert_executed(201);
     assert_eq!(
         (upstream.executions("k1"), upstream.executions("k2")),
         (1, 1)
@@ -199,20 +195,20 @@ fn redis_out_of_memory_error_suspends_claims_immediately() {
     let latch = Latch::new();
     let upstream = upstream(1000, &latch);
     let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     let mut slow = Req::pay("slow").begin(proxy.address());
     upstream.wait_executions(2);
     redis.command(&["CONFIG", "SET", "maxmemory", "1"]);
     proxy
         .send(&Req::pay("k2"))
-        .expect(503, "store-unavailable", "not-executed");
+        .assert_problem(503, "store-unavailable", "not-executed");
     proxy.wait_not_ready();
     latch.open();
-    slow.response().expect(201, "", "executed");
-    proxy.send(&Req::pay("slow")).expect(201, "", "replayed");
+    slow.response().assert_executed(201);
+    proxy.send(&Req::pay("slow")).assert_replayed(201);
     redis.command(&["CONFIG", "SET", "maxmemory", "0"]);
     proxy.wait_ready();
-    proxy.send(&Req::pay("k2")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k2")).assert_executed(201);
 }
 
 /// Deleting the store file stops all writes, as a failed sync does. Shutdown must not wait for
@@ -225,7 +221,7 @@ fn deleted_store_file_stops_writes_without_delaying_shutdown() {
         .proxy(&upstream)
         .set("server", "shutdown_grace = \"60s\"")
         .start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     let mut slow = Req::pay("slow").begin(proxy.address());
     upstream.wait_executions(2);
     std::fs::remove_file(proxy.config.dir().join("records.db")).unwrap();
@@ -233,8 +229,8 @@ fn deleted_store_file_stops_writes_without_delaying_shutdown() {
     proxy.wait_not_ready();
     proxy
         .send(&Req::pay("k2"))
-        .expect(503, "store-unavailable", "not-executed");
-    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+        .assert_problem(503, "store-unavailable", "not-executed");
+    proxy.send(&Req::pay("k1")).assert_replayed(201);
     proxy.wait_until("/readyz has the reason", || {
         proxy.admin_get("/readyz").text().contains("store: refused")
     });
@@ -247,7 +243,7 @@ fn deleted_store_file_stops_writes_without_delaying_shutdown() {
     };
     assert_eq!(metrics.lines().filter(is_counted).count(), 1, "{metrics}");
     latch.open();
-    slow.response().expect(201, "", "unrecorded");
+    slow.response().assert_marked(201, "unrecorded");
     proxy.wait_log_text("this outcome was not stored");
     proxy.sigterm();
     assert_eq!(proxy.wait_exit(Duration::from_secs(10)), 0);
@@ -273,9 +269,9 @@ fn full_cache_accepts_new_keys_if_eviction_is_allowed() {
     latch.wait_for_waiters(1);
     redis.command(&["DEL", &redis.record_keys()[0]]);
     latch.open();
-    slow.response().expect(201, "", "executed");
-    proxy.send(&Req::pay("k")).expect(201, "", "executed");
-    proxy.send(&Req::pay("k")).expect(201, "", "replayed");
+    slow.response().assert_executed(201);
+    proxy.send(&Req::pay("k")).assert_executed(201);
+    proxy.send(&Req::pay("k")).assert_replayed(201);
     assert_eq!(upstream.executions_total(), 2);
     let (_, rows) = crate::support::doctor::doctor(&proxy.config.file());
     assert!(

@@ -46,7 +46,7 @@ fn expect_cause_after<T>(
             return false;
         }
 
-        response.expect(503, "store-unavailable", "not-executed");
+        response.assert_problem(503, "store-unavailable", "not-executed");
         assert_eq!(upstream.executions(&key), 0);
         true
     });

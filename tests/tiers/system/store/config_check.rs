@@ -24,7 +24,7 @@ fn instance_that_started_without_the_store_is_checked_before_its_first_claim() {
     builder()
         .start()
         .send(&tenant_request("k1"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     redis.kill();
     let same = builder().skip_ready_wait().start();
     let mut changed = builder()
@@ -34,16 +34,16 @@ fn instance_that_started_without_the_store_is_checked_before_its_first_claim() {
         .start();
     changed
         .send(&tenant_request("k1"))
-        .expect(503, "store-unavailable", "not-executed");
+        .assert_problem(503, "store-unavailable", "not-executed");
     redis.restart();
     changed.wait_event("draining");
     changed
         .send(&tenant_request("k1"))
-        .expect(503, "store-unavailable", "not-executed");
+        .assert_problem(503, "store-unavailable", "not-executed");
     assert_eq!(changed.wait_exit(DEADLINE), 78);
     assert!(changed.log_count("[defaults]: `scope`") > 0 && changed.log_count(ACCEPT_FLAG) > 0);
     same.send_until_settled(&tenant_request("k1"))
-        .expect(201, "", "replayed");
+        .assert_replayed(201);
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -120,7 +120,7 @@ fn unreadable_settings_are_replaced_only_with_the_flag() {
     builder
         .start()
         .send(&tenant_request("k"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
 }
 
 #[test]
@@ -154,7 +154,7 @@ fn reload_accepts_a_change_only_if_the_store_records_it() {
     let instances = [builder().start(), builder().start()];
     let changed = builder().defaults(OTHER_SCOPE);
     let request = tenant_request("k1");
-    instances[0].send(&request).expect(201, "", "executed");
+    instances[0].send(&request).assert_executed(201);
 
     redis.kill();
     let refused = instances[0].reload_command(&changed.toml(), &[ACCEPT_FLAG]);
@@ -165,9 +165,7 @@ fn reload_accepts_a_change_only_if_the_store_records_it() {
     redis.restart();
 
     for proxy in &instances {
-        proxy
-            .send_until_settled(&request)
-            .expect(201, "", "replayed");
+        proxy.send_until_settled(&request).assert_replayed(201);
         let output = proxy.reload_command(&changed.toml(), &[ACCEPT_FLAG]);
         assert!(
             output.code == 0 && output.stderr.contains("[defaults]: `scope`"),

@@ -29,26 +29,26 @@ fn failed_sync_stops_new_claims_until_restart() {
         .env("LD_PRELOAD", library.to_str().unwrap())
         .env("FAIL_SYNC", trigger.to_str().unwrap());
     let mut proxy = builder.start();
-    proxy.send(&Req::pay("before")).expect(201, "", "executed");
+    proxy.send(&Req::pay("before")).assert_executed(201);
 
     fs::write(&trigger, "").unwrap();
     proxy
         .send(&Req::pay("during"))
-        .expect(503, "store-unavailable", "not-executed");
+        .assert_problem(503, "store-unavailable", "not-executed");
     proxy.wait_log_text("the store cannot be written");
 
     // A later sync could succeed although the kernel has dropped the unwritten pages.
     fs::remove_file(&trigger).unwrap();
     proxy
         .send(&Req::pay("after"))
-        .expect(503, "store-unavailable", "not-executed");
-    proxy.send(&Req::pay("before")).expect(201, "", "replayed");
+        .assert_problem(503, "store-unavailable", "not-executed");
+    proxy.send(&Req::pay("before")).assert_replayed(201);
     proxy.wait_not_ready();
 
     proxy.kill_9();
     proxy.restart();
-    proxy.send(&Req::pay("after")).expect(201, "", "executed");
-    proxy.send(&Req::pay("before")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("after")).assert_executed(201);
+    proxy.send(&Req::pay("before")).assert_replayed(201);
     assert_eq!(
         ["before", "during", "after"].map(|key| upstream.executions(key)),
         [1, 0, 1]

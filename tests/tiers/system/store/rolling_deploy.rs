@@ -68,9 +68,7 @@ fn deploy_and_roll_back(url: &str) {
     let new = old.clone().route(PARTNERS);
     let mut instances = [old.start(), old.start()];
     let bystander = Bystander::start(&instances.each_ref().map(Proxy::address));
-    instances[0]
-        .send(&order("before"))
-        .expect(201, "", "executed");
+    instances[0].send(&order("before")).assert_executed(201);
 
     expect_diagnosis(&new, "fail");
     let (code, log) = new.start_expecting_exit();
@@ -86,15 +84,9 @@ fn deploy_and_roll_back(url: &str) {
         &new.clone().flag(ACCEPT_FLAG),
         &bystander,
     );
-    instances[0]
-        .send(&order("canary"))
-        .expect(201, "", "executed");
-    instances[1]
-        .send(&order("before"))
-        .expect(201, "", "replayed");
-    instances[1]
-        .send(&order("during"))
-        .expect(201, "", "executed");
+    instances[0].send(&order("canary")).assert_executed(201);
+    instances[1].send(&order("before")).assert_replayed(201);
+    instances[1].send(&order("during")).assert_executed(201);
     assert_eq!(
         (
             instances[1].admin_get("/readyz").status,
@@ -107,9 +99,7 @@ fn deploy_and_roll_back(url: &str) {
     replace(&mut instances, 1, &old, &bystander);
     instances[1].wait_log_text(ROLLBACK);
     replace(&mut instances, 1, &new, &bystander);
-    instances[1]
-        .send(&order("canary"))
-        .expect(201, "", "replayed");
+    instances[1].send(&order("canary")).assert_replayed(201);
 
     expect_diagnosis(&old, "warn");
     for index in [0, 1] {
@@ -119,7 +109,7 @@ fn deploy_and_roll_back(url: &str) {
         event["level"] == "WARN" && event.to_string().contains(ROLLBACK)
     });
     for key in ["before", "during"] {
-        instances[1].send(&order(key)).expect(201, "", "replayed");
+        instances[1].send(&order(key)).assert_replayed(201);
     }
     assert_eq!(
         ["before", "during", "canary"].map(|key| upstream.executions(key)),
@@ -146,17 +136,15 @@ fn rotate_encryption_key(backend: &Backend) {
     let lost = Req::post("/lost").auth("a").key("order-1001");
     instances[0]
         .send(&lost)
-        .expect(502, "outcome-unknown", "unknown");
-    instances[0].send(&order("old")).expect(201, "", "executed");
+        .assert_problem(502, "outcome-unknown", "unknown");
+    instances[0].send(&order("old")).assert_executed(201);
     for keys in [[KEY, OTHER], [OTHER, KEY]] {
         for index in [0, 1] {
             replace(&mut instances, index, &step(&keys), &bystander);
-            instances[index]
-                .send(&order("old"))
-                .expect(201, "", "replayed");
+            instances[index].send(&order("old")).assert_replayed(201);
             instances[index]
                 .send(&lost)
-                .expect(409, "outcome-unknown", "unknown");
+                .assert_problem(409, "outcome-unknown", "unknown");
             let listed = Req::get("/records?state=unknown")
                 .auth(ADMIN_TOKEN)
                 .send(instances[index].admin());
@@ -171,7 +159,7 @@ fn rotate_encryption_key(backend: &Backend) {
     for request in [order("old"), lost] {
         instances[0]
             .send(&request)
-            .expect(409, "outcome-unknown", "unknown");
+            .assert_problem(409, "outcome-unknown", "unknown");
     }
     assert_eq!(
         (
@@ -225,7 +213,7 @@ fn doctor_compares(backend: &Backend) {
     });
     assert!(row(&doctor(&builder.file()).1, CHECK).contains("same record IDs"));
     expect_diagnosis(&builder.route(PARTNERS), "fail");
-    proxy.send(&order("k")).expect(201, "", "executed");
+    proxy.send(&order("k")).assert_executed(201);
 }
 
 #[test]
@@ -241,6 +229,6 @@ fn only_the_first_start_in_a_namespace_logs_its_initialisation() {
             .set("store", &format!("namespace = {namespace:?}"))
             .start();
         assert_eq!(proxy.log_count(NEW_NAMESPACE), count);
-        proxy.send(&order("k")).expect(201, "", status);
+        proxy.send(&order("k")).assert_marked(201, status);
     }
 }

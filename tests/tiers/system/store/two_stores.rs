@@ -105,7 +105,7 @@ fn expect_refusal(proxy: &Proxy, upstream: &Upstream, known: &str) {
     for key in [known, "new"] {
         proxy
             .send(&Req::pay(key))
-            .expect(503, "store-unavailable", "not-executed");
+            .assert_problem(503, "store-unavailable", "not-executed");
     }
     assert_eq!(upstream.executions(known), 1);
     assert_eq!(upstream.executions("new"), 0);

@@ -15,10 +15,10 @@ fn records_are_distributed_across_nodes() {
     let proxy = proxy_on(&cluster.url(), &upstream).start();
     let keys: Vec<_> = (0..30).map(|number| format!("k{number}")).collect();
     for key in &keys {
-        proxy.send(&Req::pay(key)).expect(201, "", "executed");
+        proxy.send(&Req::pay(key)).assert_executed(201);
     }
     for key in &keys {
-        proxy.send(&Req::pay(key)).expect(201, "", "replayed");
+        proxy.send(&Req::pay(key)).assert_replayed(201);
     }
     let found: Vec<_> = cluster
         .nodes
@@ -33,7 +33,7 @@ fn records_are_distributed_across_nodes() {
     let seed = format!("redis+cluster://127.0.0.1:{}", cluster.nodes[2].port());
     let other = proxy_on(&seed, &upstream).start();
     for key in &keys {
-        other.send(&Req::pay(key)).expect(201, "", "replayed");
+        other.send(&Req::pay(key)).assert_replayed(201);
     }
     assert_eq!(upstream.executions_total(), 30);
 }
@@ -48,7 +48,7 @@ fn unknown_records_are_found_by_reference_on_every_node() {
     for key in (10..40).map(|number| format!("order-{number}")) {
         let problem = proxy
             .send(&Req::pay(&key))
-            .expect(502, "outcome-unknown", "unknown")
+            .assert_problem(502, "outcome-unknown", "unknown")
             .json();
         let found = list_all(&proxy, &format!("state=unknown&search={key}"));
         // A scan can return a record twice.
@@ -99,7 +99,7 @@ fn slot_migration_under_load_causes_no_loss_or_duplicates() {
     for number in 0..20 {
         proxy
             .send(&Req::pay(&format!("before{number}")))
-            .expect(201, "", "executed");
+            .assert_executed(201);
     }
     let load = under_load(&proxy, &upstream, || {
         for node in 0..3 {
@@ -115,7 +115,7 @@ fn slot_migration_under_load_causes_no_loss_or_duplicates() {
     for number in 0..20 {
         proxy
             .send(&Req::pay(&format!("before{number}")))
-            .expect(201, "", "replayed");
+            .assert_replayed(201);
     }
     assert_eq!(upstream.executions_total(), load.executed.len() + 20);
 }
@@ -130,7 +130,7 @@ fn node_outage_does_not_bypass_records_on_other_nodes() {
     for number in 0..30 {
         proxy
             .send(&Req::pay(&format!("k{number}")))
-            .expect(201, "", "executed");
+            .assert_executed(201);
     }
     let reachable = cluster.nodes[1].record_keys().len() + cluster.nodes[2].record_keys().len();
     cluster.nodes[0].kill();
@@ -163,7 +163,7 @@ fn unfinished_slot_migration_does_not_block_requests() {
     for number in 0..12 {
         proxy
             .send(&Req::pay(&format!("k{number}")))
-            .expect(201, "", "executed");
+            .assert_executed(201);
     }
     let slot = cluster.used_slots(owner).pop().unwrap();
     cluster.begin_slot_migration(slot, (owner + 1) % 3);
@@ -171,7 +171,7 @@ fn unfinished_slot_migration_does_not_block_requests() {
     for number in 0..12 {
         proxy
             .send(&Req::pay(&format!("k{number}")))
-            .expect(201, "", "replayed");
+            .assert_replayed(201);
     }
 }
 
@@ -235,7 +235,7 @@ fn primaries_hold_equal_shares_before_and_after_a_rebalance_under_load() {
         for number in 0..500 {
             proxy
                 .send_until_settled(&Req::pay(&format!("before{client}-{number}")))
-                .expect(201, "", "executed");
+                .assert_executed(201);
         }
     });
     let records: HashSet<_> = cluster
@@ -265,7 +265,7 @@ fn data_imported_from_a_single_server_is_replayed() {
         for number in 0..30 {
             proxy
                 .send_until_settled(&Req::pay(&format!("k{number}")))
-                .expect(201, "", status);
+                .assert_marked(201, status);
         }
         proxy
     };
@@ -275,7 +275,7 @@ fn data_imported_from_a_single_server_is_replayed() {
         &["--cluster-from", &format!("127.0.0.1:{}", single.port())],
     );
     let proxy = pay_all(&cluster.url(), "replayed");
-    proxy.send(&Req::pay("new")).expect(201, "", "executed");
+    proxy.send(&Req::pay("new")).assert_executed(201);
     assert_eq!(
         (upstream.executions_total(), proxy.log_count("data loss")),
         (31, 0)
@@ -293,7 +293,7 @@ fn partitions_with_keys_on_two_nodes_work_normally() {
             for number in numbers {
                 proxy
                     .send_until_settled(&Req::pay(&format!("k{number}")))
-                    .expect(201, "", status);
+                    .assert_marked(201, status);
             }
         };
         pay_all(&proxy, 0..20, "executed");

@@ -30,7 +30,7 @@ fn expect_all(proxy: &Proxy, status: &str) {
     for key in 0..KEYS {
         proxy
             .send_until_settled(&Req::pay(&format!("k{key}")))
-            .expect(201, "", status);
+            .assert_marked(201, status);
     }
 }
 
@@ -52,7 +52,7 @@ fn expect_repaired(cluster: &RedisCluster, proxy: &Proxy, upstream: &Upstream) {
     expect_all(proxy, "replayed");
     proxy
         .send_until_settled(&Req::pay("new"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     assert_eq!(upstream.executions_total(), KEYS + 1);
 }
 
@@ -125,7 +125,7 @@ fn new_keys_are_refused_while_no_node_answers_the_check() {
     let proxy = proxy_on(&cluster.url(), &upstream)
         .defaults("store_down = 'bypass'")
         .start();
-    proxy.send(&Req::pay("old")).expect(201, "", "executed");
+    proxy.send(&Req::pay("old")).assert_executed(201);
 
     // The check's connections cannot be opened again, and the others stay logged in.
     for node in &mut cluster.nodes {
@@ -145,13 +145,13 @@ fn new_keys_are_refused_while_no_node_answers_the_check() {
     proxy.wait_log_text("no primary answers CLUSTER NODES");
     proxy
         .send(&Req::pay("new"))
-        .expect(503, "store-unavailable", "not-executed");
-    proxy.send(&Req::pay("old")).expect(201, "", "replayed");
+        .assert_problem(503, "store-unavailable", "not-executed");
+    proxy.send(&Req::pay("old")).assert_replayed(201);
 
     for node in &cluster.nodes {
         node.command(&["CONFIG", "SET", "requirepass", ""]);
     }
     proxy.wait_ready();
-    proxy.send(&Req::pay("new")).expect(201, "", "executed");
+    proxy.send(&Req::pay("new")).assert_executed(201);
     assert_eq!(upstream.executions_total(), 2);
 }

@@ -35,7 +35,7 @@ fn execute_keys(
         // Retry, because a busy machine can exceed `store.timeout`.
         proxies[number % proxies.len()]
             .send_until_settled(&tenant_request(&key))
-            .expect(201, "", "executed");
+            .assert_executed(201);
         let now = counts();
         let node = (0..now.len())
             .find(|node| now[*node] > before[*node])
@@ -91,12 +91,12 @@ fn send_batch(proxy: &Proxy, upstream: &Upstream, prefix: &str) -> (usize, usize
         let response = proxy.send(&tenant_request(&key));
         match response.status {
             503 => {
-                response.expect(503, "store-unavailable", "not-executed");
+                response.assert_problem(503, "store-unavailable", "not-executed");
                 assert_eq!(upstream.executions(&key), 0, "{key}");
                 rejected += 1;
             }
             _ => {
-                response.expect(201, "", "executed");
+                response.assert_executed(201);
                 assert_eq!(upstream.executions(&key), 1, "{key}");
                 executed += 1;
             }
@@ -122,9 +122,9 @@ fn flush_quarantines_only_the_flushed_primary() {
             for (key, node) in &keys {
                 let response = proxy.send(&tenant_request(key));
                 if suspended.contains(node) {
-                    response.expect(503, "store-unavailable", "not-executed");
+                    response.assert_problem(503, "store-unavailable", "not-executed");
                 } else {
-                    response.expect(201, "", "replayed");
+                    response.assert_replayed(201);
                 }
                 assert_eq!(upstream.executions(key), 1, "{key}");
             }
@@ -166,7 +166,7 @@ fn empty_restart_quarantines_only_that_primary() {
         };
         proxy
             .send(&tenant_request(key))
-            .expect(status, problem_type, idempotency_status);
+            .assert_summary(status, problem_type, idempotency_status);
     }
     expect_suspended(&cluster, &proxy, &upstream, "new", &[1]);
 }
@@ -197,7 +197,7 @@ fn lose_last_claim(
     proxy.wait_log_text("rolled back acknowledged writes");
     proxy
         .send(&tenant_request(lost))
-        .expect(503, "store-unavailable", "not-executed");
+        .assert_problem(503, "store-unavailable", "not-executed");
     assert_eq!(upstream.executions(lost), 1);
     (cluster, proxy, upstream)
 }
@@ -260,7 +260,7 @@ fn nearly_full_node_suspends_only_its_own_keys() {
     });
     expect_suspended(&cluster, &proxy, &upstream, "new", &[0]);
     for (key, _) in &keys {
-        proxy.send(&tenant_request(key)).expect(201, "", "replayed");
+        proxy.send(&tenant_request(key)).assert_replayed(201);
     }
     node.command(&["DEL", &filler]);
     proxy.wait_ready();
@@ -284,7 +284,7 @@ fn long_node_outage_affects_only_its_own_keys() {
             executed += 1;
             late += usize::from(started.elapsed() > Duration::from_secs(7));
         } else {
-            response.expect(503, "store-unavailable", "not-executed");
+            response.assert_problem(503, "store-unavailable", "not-executed");
         }
         assert_eq!(
             upstream.executions(&key),
@@ -377,12 +377,12 @@ fn promoted_replica_is_monitored_without_false_alarm() {
     for (key, _) in &keys {
         proxy
             .send_until_settled(&tenant_request(key))
-            .expect(201, "", "replayed");
+            .assert_replayed(201);
     }
     for number in 0..12 {
         proxy
             .send_until_settled(&tenant_request(&format!("after{number}")))
-            .expect(201, "", "executed");
+            .assert_executed(201);
     }
     assert!(
         !mentions_data_loss(&proxy.log_text()),
@@ -411,7 +411,7 @@ fn new_node_is_monitored_once_it_has_slots() {
         let number = upstream.executions_total();
         proxy
             .send_until_settled(&tenant_request(&format!("k{number}")))
-            .expect(201, "", "executed");
+            .assert_executed(201);
         !cluster.nodes[3].record_keys().is_empty()
     });
     let keys: Vec<_> = (0..upstream.executions_total())
@@ -449,7 +449,7 @@ fn operator_release_is_not_data_loss() {
     }
     latch.open();
     for client in &mut clients {
-        client.response().expect(201, "", "executed");
+        client.response().assert_executed(201);
     }
     execute_keys(&cluster, &[&proxy], "after", 9);
     assert_eq!(

@@ -27,7 +27,7 @@ fn execute_keys(
         let key = format!("{prefix}{number}");
         proxies[number % proxies.len()]
             .send_until_settled(&Req::pay(&key))
-            .expect(201, "", "executed");
+            .assert_executed(201);
         let now = counts();
         let node = (0..now.len()).find(|node| now[*node] > before[*node]);
         keys[node.expect("one node has a new record")].push(key);
@@ -50,7 +50,7 @@ fn expect_quarantined(
             for key in keys {
                 proxy
                     .send(&Req::pay(key))
-                    .expect(503, "store-unavailable", "not-executed");
+                    .assert_problem(503, "store-unavailable", "not-executed");
                 assert_eq!(
                     upstream.executions(key),
                     1,
@@ -69,7 +69,7 @@ fn expect_replayed(proxies: &[&Proxy], upstream: &Upstream, keys: &[String]) {
         for key in keys {
             proxy
                 .send_until_settled(&Req::pay(key))
-                .expect(201, "", "replayed");
+                .assert_replayed(201);
             assert_eq!(upstream.executions(key), 1, "{key}");
         }
     }
@@ -292,7 +292,7 @@ fn flush_of_exporting_node_is_detected_after_the_epoch_has_moved() {
     let proxy = long_lease_proxy_on(&cluster.url(), &upstream).start();
     proxy
         .send_until_settled(&Req::pay("k1"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     let from = cluster
         .nodes
         .iter()
@@ -342,7 +342,7 @@ fn failover_after_slot_migration_is_not_data_loss() {
     for number in 0..30 {
         proxy
             .send_until_settled(&Req::pay(&format!("after{number}")))
-            .expect(201, "", "executed");
+            .assert_executed(201);
     }
     assert_eq!(proxy.log_count("lost data"), 0, "{}", proxy.log_text());
     assert!(
@@ -368,7 +368,7 @@ fn removing_a_drained_node_is_not_data_loss() {
         for number in 0..20 {
             proxy
                 .send_until_settled(&Req::pay(&format!("to{to}-{number}")))
-                .expect(201, "", "executed");
+                .assert_executed(201);
         }
     }
     let map_is_known =

@@ -21,18 +21,18 @@ fn unreplicated_claim_returns_503_and_is_released() {
     let mut redis = Replicated::start(1);
     let upstream = Upstream::payments();
     let proxy = proxy_with_wait(&redis, &upstream).start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     redis.replicas[0].pause();
     proxy
         .send(&Req::pay("k2"))
-        .expect(503, "store-unavailable", "not-executed");
+        .assert_problem(503, "store-unavailable", "not-executed");
     expect_claim_released(&redis, &upstream, "k2", 1);
     proxy.wait_not_ready();
     proxy.wait_log_text("store.wait_replicas");
     // Replays do not need replicas.
-    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("k1")).assert_replayed(201);
     for number in 0..10 {
-        proxy.send(&Req::pay(&format!("n{number}"))).expect(
+        proxy.send(&Req::pay(&format!("n{number}"))).assert_problem(
             503,
             "store-unavailable",
             "not-executed",
@@ -42,17 +42,17 @@ fn unreplicated_claim_returns_503_and_is_released() {
     proxy.wait_ready();
     proxy
         .send_until_settled(&Req::pay("k2"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     redis.replicas[0].kill();
     proxy
         .send(&Req::pay("k3"))
-        .expect(503, "store-unavailable", "not-executed");
+        .assert_problem(503, "store-unavailable", "not-executed");
     expect_claim_released(&redis, &upstream, "k3", 2);
     redis.replicas[0].restart();
     proxy.wait_ready();
     proxy
         .send_until_settled(&Req::pay("k3"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     assert_eq!(
         (
             upstream.executions("k2"),
@@ -74,12 +74,12 @@ fn response_is_unrecorded_until_replicated() {
     upstream.wait_requests(1);
     redis.replicas[0].pause();
     latch.open();
-    client.response().expect(201, "", "unrecorded");
+    client.response().assert_marked(201, "unrecorded");
     redis.replicas[0].resume();
     proxy.wait_log_text("outcome stored after retrying");
     proxy
         .send_until_settled(&Req::pay("k1"))
-        .expect(201, "", "replayed");
+        .assert_replayed(201);
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -96,10 +96,9 @@ fn too_few_replicas_return_503_and_extra_replicas_warn() {
     three.wait_log_text("2 replicas are connected and store.wait_replicas is 3");
     three
         .send(&Req::pay("k1"))
-        .expect(503, "store-unavailable", "not-executed");
+        .assert_problem(503, "store-unavailable", "not-executed");
     three.wait_not_ready();
-    one.send_until_settled(&Req::pay("k1"))
-        .expect(201, "", "executed");
+    one.send_until_settled(&Req::pay("k1")).assert_executed(201);
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -123,11 +122,11 @@ fn full_redis_still_replicates_outcomes() {
     upstream.wait_requests(1);
     redis.primary.command(&["CONFIG", "SET", "maxmemory", "1"]);
     latch.open();
-    client.response().expect(201, "", "executed");
-    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    client.response().assert_executed(201);
+    proxy.send(&Req::pay("k1")).assert_replayed(201);
     proxy
         .send(&Req::pay("k2"))
-        .expect(503, "store-unavailable", "not-executed");
+        .assert_problem(503, "store-unavailable", "not-executed");
 }
 
 #[test]
@@ -138,11 +137,11 @@ fn replays_work_and_nothing_is_bypassed_during_long_replica_outage() {
     let bypassing = proxy_with_wait(&redis, &upstream)
         .defaults("store_down = \"bypass\"")
         .start();
-    rejecting.send(&Req::pay("k1")).expect(201, "", "executed");
+    rejecting.send(&Req::pay("k1")).assert_executed(201);
     redis.replicas[0].pause();
     rejecting
         .send(&Req::pay("k2"))
-        .expect(503, "store-unavailable", "not-executed");
+        .assert_problem(503, "store-unavailable", "not-executed");
     // A slow start also logs this message.
     let unverified =
         || [&rejecting, &bypassing].map(|proxy| proxy.log_count("new claims suspended"));
@@ -153,15 +152,15 @@ fn replays_work_and_nothing_is_bypassed_during_long_replica_outage() {
         if Instant::now() > deadline {
             break;
         }
-        rejecting.send(&Req::pay("k1")).expect(201, "", "replayed");
-        bypassing.send(&Req::pay("k1")).expect(201, "", "replayed");
+        rejecting.send(&Req::pay("k1")).assert_replayed(201);
+        bypassing.send(&Req::pay("k1")).assert_replayed(201);
         let new = format!("n{number}");
         rejecting
             .send(&Req::pay(&new))
-            .expect(503, "store-unavailable", "not-executed");
+            .assert_problem(503, "store-unavailable", "not-executed");
         bypassing
             .send(&Req::pay(&new))
-            .expect(503, "store-unavailable", "not-executed");
+            .assert_problem(503, "store-unavailable", "not-executed");
         assert_eq!(upstream.executions(&new), 0);
         thread::sleep(Duration::from_millis(100));
     }
@@ -172,7 +171,7 @@ fn replays_work_and_nothing_is_bypassed_during_long_replica_outage() {
     rejecting.wait_ready();
     rejecting
         .send_until_settled(&Req::pay("k2"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
 }
 
 #[test]

@@ -62,7 +62,7 @@ fn proxy_leaves_old_primary_that_was_not_demoted() {
     );
     let upstream = Upstream::payments();
     let proxy = proxy_on(&redis.url(), &upstream).start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     let old = redis.primary();
     redis.failover();
     let new = redis.primary();
@@ -77,7 +77,7 @@ fn proxy_leaves_old_primary_that_was_not_demoted() {
     old.command(&["FLUSHALL"]);
     proxy
         .send_until_settled(&Req::pay("k1"))
-        .expect(201, "", "replayed");
+        .assert_replayed(201);
     for key in ["k2", "k3", "k4"] {
         let response = proxy.send(&Req::pay(key));
         assert_eq!(
@@ -101,13 +101,13 @@ fn demoted_primary_is_not_bypassed() {
     let proxy = proxy_on(&redis.url(), &upstream)
         .defaults("store_down = \"bypass\"")
         .start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     redis.servers[0].command(&["REPLICAOF", "127.0.0.1", "1"]);
     redis.servers[0].command(&["CLIENT", "KILL", "TYPE", "normal"]);
     proxy.wait_log_text("not the primary");
     proxy
         .send(&Req::pay("k1"))
-        .expect(503, "store-unavailable", "not-executed");
+        .assert_problem(503, "store-unavailable", "not-executed");
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -120,14 +120,14 @@ fn proxy_waits_for_sentinels_at_startup() {
     proxy.wait_not_ready();
     proxy
         .send(&Req::pay("k1"))
-        .expect(503, "store-unavailable", "not-executed");
+        .assert_problem(503, "store-unavailable", "not-executed");
     redis.sentinels[0].restart();
     proxy.wait_ready();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     // Once connected, the proxy needs Sentinels only for a failover.
     redis.sentinels[0].kill();
-    proxy.send(&Req::pay("k2")).expect(201, "", "executed");
-    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("k2")).assert_executed(201);
+    proxy.send(&Req::pay("k1")).assert_replayed(201);
 }
 
 #[test]
@@ -158,7 +158,7 @@ fn misconfiguration_is_rejected_at_startup() {
         "password",
     );
     let proxy = authenticated().start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     let server = format!(
         "redis+sentinel://127.0.0.1:{}/mymaster",
         redis.servers[0].port()

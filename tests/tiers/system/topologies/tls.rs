@@ -47,13 +47,13 @@ fn server_certificate_must_be_trusted() {
     let upstream = Upstream::payments();
     let ca = format!("ca = {:?}", authority.path("ca.crt"));
     let trusting = proxy_with_tls(&url, &upstream, &ca).start();
-    trusting.send(&Req::pay("k1")).expect(201, "", "executed");
-    trusting.send(&Req::pay("k1")).expect(201, "", "replayed");
+    trusting.send(&Req::pay("k1")).assert_executed(201);
+    trusting.send(&Req::pay("k1")).assert_replayed(201);
     let large = Req::post("/pay")
         .auth("a")
         .key("k2")
         .body(vec![b'x'; 200_000]);
-    trusting.send(&large).expect(201, "", "executed");
+    trusting.send(&large).assert_executed(201);
     assert_eq!(upstream.executions("k1"), 1);
     expect_startup_error(&proxy_on(&url, &upstream), "store.tls.ca");
     let other = TestCa::new();
@@ -82,7 +82,7 @@ fn certificate_for_another_name_needs_server_name() {
         &format!("{ca}, server_name = \"redis.internal\""),
     )
     .start();
-    named.send(&Req::pay("k1")).expect(201, "", "executed");
+    named.send(&Req::pay("k1")).assert_executed(201);
     let not_tls = redis.url().replace("redis://", "rediss://");
     let proxy = proxy_with_tls(&not_tls, &upstream, &ca)
         .skip_ready_wait()
@@ -104,9 +104,7 @@ fn client_certificate_is_sent_when_required() {
         authority.path("proxy.key")
     );
     let authenticated = proxy_with_tls(&url, &upstream, &pair).start();
-    authenticated
-        .send(&Req::pay("k1"))
-        .expect(201, "", "executed");
+    authenticated.send(&Req::pay("k1")).assert_executed(201);
     let untrusted = TestCa::new();
     untrusted.issue("proxy", "proxy.internal");
     let pair = format!(
@@ -150,8 +148,8 @@ fn expect_tls_without_settings(url: &str, authority: &TestCa) {
     let proxy = proxy_on(url, &upstream)
         .env("SSL_CERT_FILE", authority.path("ca.crt").to_str().unwrap())
         .start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
-    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
+    proxy.send(&Req::pay("k1")).assert_replayed(201);
     assert_eq!(upstream.executions("k1"), 1);
 }
 

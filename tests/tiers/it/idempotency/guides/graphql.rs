@@ -71,11 +71,11 @@ fn only_the_named_mutation_is_stamped_and_recovered() {
             &named,
             &error("GRAPHQL_VALIDATION_FAILED"),
         ))
-        .expect(200, "", "released");
+        .assert_released(200);
     let failing = post("/graphql", "k", &named, &error("INTERNAL"));
-    proxy.send(&failing).expect(200, "", "unknown");
+    proxy.send(&failing).assert_marked(200, "unknown");
     assert_eq!(
-        proxy.send(&failing).expect(200, "", "replayed").json()["data"]["createTransfer"]["id"],
+        proxy.send(&failing).assert_replayed(200).json()["data"]["createTransfer"]["id"],
         1
     );
     assert_eq!(api.executions("k"), 2);
@@ -85,8 +85,8 @@ fn only_the_named_mutation_is_stamped_and_recovered() {
         ("unnamed", body(None)),
     ] {
         let failing = post("/graphql", key, &body, &error("UNAUTHENTICATED"));
-        proxy.send(&failing).expect(200, "", "executed");
-        proxy.send(&failing).expect(200, "", "replayed");
+        proxy.send(&failing).assert_executed(200);
+        proxy.send(&failing).assert_replayed(200);
 
         assert_eq!(api.last_request().body.bytes, body.to_string().into_bytes());
         assert_eq!(api.executions(key), 1);

@@ -83,10 +83,10 @@ fn retry_with_a_new_id_gets_the_result_on_either_route() {
         let proxy = &deployment.proxy;
 
         let first = post(&call(method, 1)).header("X-Reply", &result(1).to_string());
-        proxy.send(&first).expect(200, "", "executed");
+        proxy.send(&first).assert_executed(200);
 
         let retry = proxy.send(&post(&call(method, 2)));
-        assert_eq!(retry.expect(200, "", "replayed").json(), result(2));
+        assert_eq!(retry.assert_replayed(200).json(), result(2));
         assert_eq!(deployment.api.executions("k"), 1);
     }
 }
@@ -97,10 +97,10 @@ fn lost_response_is_recovered_with_the_id_of_the_retry() {
     let proxy = &deployment.proxy;
 
     let first = proxy.send(&post(&call("transfer.create", 1)));
-    first.expect(502, "outcome-unknown", "unknown");
+    first.assert_problem(502, "outcome-unknown", "unknown");
 
     let retry = proxy.send(&post(&call("transfer.create", 2)));
-    assert_eq!(retry.expect(200, "", "replayed").json(), result(2));
+    assert_eq!(retry.assert_replayed(200).json(), result(2));
     assert_eq!(deployment.api.executions("k"), 1);
 }
 
@@ -116,10 +116,10 @@ fn invalid_params_after_a_commit_do_not_release_the_key() {
         let proxy = &deployment.proxy;
 
         let first = post(&call(method, 1)).header("X-Reply", &error.to_string());
-        proxy.send(&first).expect(200, "", "unknown");
+        proxy.send(&first).assert_marked(200, "unknown");
 
         let retry = proxy.send(&post(&call(method, 2)));
-        retry.expect(status, problem, outcome);
+        retry.assert_summary(status, problem, outcome);
         assert_eq!(deployment.api.executions("k"), 1);
     }
 }
@@ -132,15 +132,15 @@ fn batch_is_one_operation_and_must_keep_its_ids() {
     let replies = json!([result(1), { "id": 2, "error": { "code": -32603 } }]);
 
     let batch = post(&calls(1)).header("X-Reply", &replies.to_string());
-    proxy.send(&batch).expect(200, "", "executed");
+    proxy.send(&batch).assert_executed(200);
     let forwarded = deployment.api.last_request().body.bytes;
     assert_eq!(forwarded, calls(1).to_string().as_bytes());
 
     let retry = proxy.send(&batch);
-    assert_eq!(retry.expect(200, "", "replayed").json(), replies);
+    assert_eq!(retry.assert_replayed(200).json(), replies);
 
     let renumbered = proxy.send(&post(&calls(3)));
-    renumbered.expect(422, "key-reused", "mismatch");
+    renumbered.assert_problem(422, "key-reused", "mismatch");
     assert_eq!(deployment.api.executions("k"), 1);
 }
 
@@ -162,7 +162,7 @@ fn calls_without_a_key_become_one_and_get_the_first_id() {
         let body = call("transfer.create", id).to_string();
         let response = proxy.send(&Req::post("/rpc").auth("a").body(body));
 
-        assert_eq!(response.expect(200, "", status).json(), result(1));
+        assert_eq!(response.assert_marked(200, status).json(), result(1));
     }
     assert_eq!(api.executions_total(), 1);
 }

@@ -24,8 +24,8 @@ fn only_the_login_is_forwarded_with_a_key_and_no_user() {
             proxy.send(&Req::post(path).key("k").body(body))
         };
 
-        send(login).expect(201, "", "");
-        send("pay").expect(400, "caller-unknown", "not-executed");
+        send(login).assert_unmarked(201);
+        send("pay").assert_problem(400, "caller-unknown", "not-executed");
         assert_eq!(api.executions_total(), 1);
     }
 }

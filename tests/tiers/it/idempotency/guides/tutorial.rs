@@ -70,7 +70,7 @@ fn login_with_a_key_is_forwarded_without_a_lookup() {
         let (api, proxy) = start(&file);
 
         for path in ["/login", "/"] {
-            proxy.send(&Req::post(path).key("k")).expect(201, "", "");
+            proxy.send(&Req::post(path).key("k")).assert_unmarked(201);
         }
         assert_eq!(api.requests().len(), 2);
     }
@@ -81,8 +81,8 @@ fn renewed_session_gets_the_replay_on_a_path_in_any_case() {
     let (api, proxy) = start(&printed_file());
     let pay = |cookie| proxy.send(&Req::post("/API/Payments").key("k").header("Cookie", cookie));
 
-    pay("session=first").expect(201, "", "executed");
-    pay("session=renewed").expect(201, "", "replayed");
+    pay("session=first").assert_executed(201);
+    pay("session=renewed").assert_replayed(201);
     assert_eq!(api.executions_total(), 1);
 }
 
@@ -93,14 +93,14 @@ fn live_key_does_not_get_the_replay_of_its_owners_test_key() {
         let payment = || Req::post("/api/payments").key("k");
         let pay = |api_key| proxy.send(&payment().header(header, api_key));
 
-        pay("sk_test").expect(201, "", "executed");
-        pay("sk_live").expect(201, "", "executed");
-        assert_eq!(pay("sk_test").expect(201, "", "replayed").json()["paid"], 1);
-        assert_eq!(pay("sk_live").expect(201, "", "replayed").json()["paid"], 2);
+        pay("sk_test").assert_executed(201);
+        pay("sk_live").assert_executed(201);
+        assert_eq!(pay("sk_test").assert_replayed(201).json()["paid"], 1);
+        assert_eq!(pay("sk_live").assert_replayed(201).json()["paid"], 2);
 
         proxy
             .send(&payment())
-            .expect(400, "caller-unknown", "not-executed");
+            .assert_problem(400, "caller-unknown", "not-executed");
         assert_eq!(api.requests().len(), 2);
     }
 }

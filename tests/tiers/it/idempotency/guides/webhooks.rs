@@ -145,23 +145,21 @@ impl Sender {
 fn event_is_handled_once_after_failures_and_forgeries() {
     for sender in SENDERS {
         let (upstream, proxy) = sender.start();
-        proxy.send(&sender.forgery()).expect(400, "", "released");
+        proxy.send(&sender.forgery()).assert_released(400);
         for status in [302, 404, 408, 422, 500, 503, 521] {
             upstream.set_script(Script::on_request(move |exchange| {
                 exchange.respond(status, &[], b"failed")
             }));
-            proxy
-                .send(&sender.delivery(1))
-                .expect(status, "", "released");
+            proxy.send(&sender.delivery(1)).assert_released(status);
         }
         upstream.set_script(sender.handler());
-        proxy.send(&sender.delivery(2)).expect(201, "", "executed");
-        proxy.send(&sender.delivery(3)).expect(201, "", "replayed");
+        proxy.send(&sender.delivery(2)).assert_executed(201);
+        proxy.send(&sender.delivery(3)).assert_replayed(201);
         assert!(!proxy.send(&sender.forgery()).is_replay());
         assert_eq!(upstream.executions_total(), 1);
         proxy
             .send(&sender.signed(SECRET, "evt_2", 1))
-            .expect(201, "", "executed");
+            .assert_executed(201);
         assert_eq!(upstream.executions_total(), 2);
     }
 }
@@ -181,7 +179,7 @@ fn deliveries_during_a_forgery_wait_and_are_handled_once() {
         let real = [1, 2].map(|attempt| sender.delivery(attempt).begin(proxy.address()));
         proxy.wait_for_waiters(2);
         latch.open();
-        forged.response().expect(400, "", "released");
+        forged.response().assert_released(400);
         assert_eq!(real.map(|mut client| client.response().status), [201, 201]);
         assert_eq!(upstream.executions_total(), 1);
     }
@@ -194,16 +192,16 @@ fn lost_response_follows_the_unknown_policy() {
         upstream.set_script(execute_and_disconnect());
         proxy
             .send(&sender.delivery(1))
-            .expect(502, "outcome-unknown", "unknown");
+            .assert_problem(502, "outcome-unknown", "unknown");
         upstream.set_script(sender.handler());
         // A forgery must not release the unknown outcome.
         proxy.send(&sender.forgery());
         let redelivery = proxy.send(&sender.delivery(2));
         if sender == Sender::GitHub {
-            redelivery.expect(201, "", "executed");
+            redelivery.assert_executed(201);
             assert_eq!(upstream.executions_total(), 2);
         } else {
-            redelivery.expect(409, "outcome-unknown", "unknown");
+            redelivery.assert_problem(409, "outcome-unknown", "unknown");
             assert_eq!(upstream.executions_total(), 1);
         }
     }
@@ -216,9 +214,9 @@ fn forgery_that_crashes_the_handler_does_not_block_a_retrying_route() {
     upstream.set_script(Script::on_request(|exchange| exchange.close()));
     proxy
         .send(&sender.forgery())
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     upstream.set_script(sender.handler());
-    proxy.send(&sender.delivery(1)).expect(201, "", "executed");
+    proxy.send(&sender.delivery(1)).assert_executed(201);
     assert_eq!(upstream.executions_total(), 1);
 }
 
@@ -232,17 +230,21 @@ fn gateway_error_is_like_no_answer() {
         let upstream = Upstream::start(gateway_error());
         let proxy = Proxy::builder(&upstream).route(&recipe("alipay")).start();
         let event = alipay_event("1");
-        proxy.send(&event).expect(status, "", "unknown");
-        proxy.send(&event).expect(409, "outcome-unknown", "unknown");
+        proxy.send(&event).assert_marked(status, "unknown");
+        proxy
+            .send(&event)
+            .assert_problem(409, "outcome-unknown", "unknown");
         assert_eq!(upstream.requests().len(), 1);
 
         // This one retries them, even if the first delivery was forged.
         let sender = Sender::GitHub;
         let (upstream, proxy) = sender.start();
         upstream.set_script(gateway_error());
-        proxy.send(&sender.forgery()).expect(status, "", "unknown");
+        proxy
+            .send(&sender.forgery())
+            .assert_marked(status, "unknown");
         upstream.set_script(sender.handler());
-        proxy.send(&sender.delivery(1)).expect(201, "", "executed");
+        proxy.send(&sender.delivery(1)).assert_executed(201);
         assert_eq!(upstream.executions_total(), 1);
     }
 }
@@ -255,11 +257,15 @@ fn retrying_route_does_not_replace_an_unknown_outcome_of_another_route() {
         .route("name = 'builds'\npath = '/builds'\nunknown = 'retry'")
         .start();
     let held = Req::post("/orders").key("evt_1");
-    proxy.send(&held).expect(502, "outcome-unknown", "unknown");
+    proxy
+        .send(&held)
+        .assert_problem(502, "outcome-unknown", "unknown");
     proxy
         .send(&Req::post("/builds").key("evt_1"))
-        .expect(422, "key-reused", "mismatch");
-    proxy.send(&held).expect(409, "outcome-unknown", "unknown");
+        .assert_problem(422, "key-reused", "mismatch");
+    proxy
+        .send(&held)
+        .assert_problem(409, "outcome-unknown", "unknown");
     assert_eq!(upstream.executions_total(), 1);
 }
 
@@ -291,8 +297,8 @@ fn each_path_gets_the_same_event_once() {
         ("/b/1", &["b", "--path", "/b/1"]),
         ("/b/2", &["b", "--path", "/b/2/"]),
     ] {
-        proxy.send(&event(path)).expect(201, "", "executed");
-        proxy.send(&event(path)).expect(201, "", "replayed");
+        proxy.send(&event(path)).assert_executed(201);
+        proxy.send(&event(path)).assert_replayed(201);
         let show = [
             "keys",
             "show",
@@ -316,11 +322,11 @@ fn each_path_gets_the_same_event_once() {
         );
     }
     // A captured delivery cannot be repeated under another spelling of its path.
-    proxy.send(&event("/a/")).expect(201, "", "replayed");
+    proxy.send(&event("/a/")).assert_replayed(201);
     for path in ["/a//", "//a", "/%61", "/a?x"] {
         proxy
             .send(&event(path))
-            .expect(422, "key-reused", "mismatch");
+            .assert_problem(422, "key-reused", "mismatch");
     }
     assert_eq!(upstream.executions_total(), 3);
 }
@@ -339,11 +345,11 @@ fn stranger_cannot_use_up_an_event_id_through_another_handler() {
     ] {
         proxy
             .send(&event(path))
-            .expect(400, "request-invalid", "not-executed");
+            .assert_problem(400, "request-invalid", "not-executed");
     }
     assert!(upstream.requests().is_empty());
     for path in ["/a", "/b/1", "/b/..1?next=..%2F"] {
-        proxy.send(&event(path)).expect(201, "", "executed");
+        proxy.send(&event(path)).assert_executed(201);
     }
     assert_eq!(upstream.executions_total(), 3);
 }
@@ -403,7 +409,7 @@ fn every_event_about_one_object_is_handled_once() {
             for event in &events {
                 proxy
                     .send(&event.clone().header("X-Slack-Signature", status))
-                    .expect(201, "", status);
+                    .assert_marked(201, status);
             }
         }
         assert_eq!(
@@ -423,9 +429,7 @@ fn combined_key_needs_every_field_and_keeps_them_apart() {
         .route(&recipe("slack"))
         .start();
     for body in ["txn_id=a&payment_status=bc", "txn_id=ab&payment_status=c"] {
-        proxy
-            .send(&form("paypal", body))
-            .expect(201, "", "executed");
+        proxy.send(&form("paypal", body)).assert_executed(201);
     }
     let (file, admin) = (proxy.config.file(), proxy.admin_address());
     let show = [
@@ -453,10 +457,10 @@ fn combined_key_needs_every_field_and_keeps_them_apart() {
 
     proxy
         .send(&form("paypal", "txn_id=a%09b&payment_status=c"))
-        .expect(400, "key-invalid", "not-executed");
+        .assert_problem(400, "key-invalid", "not-executed");
     let text = proxy
         .send(&form("twilio", "MessageSid=SM1"))
-        .expect(400, "key-missing", "not-executed")
+        .assert_problem(400, "key-missing", "not-executed")
         .text();
     assert!(
         text.contains("form field MessageSid and form field MessageStatus"),
@@ -466,17 +470,17 @@ fn combined_key_needs_every_field_and_keeps_them_apart() {
         form("paypal", "txn_id=a"),
         Req::post("/webhooks/slack").body(r#"{"type":"url_verification"}"#),
     ] {
-        proxy.send(&keyless).expect(201, "", "");
+        proxy.send(&keyless).assert_unmarked(201);
     }
     proxy
         .send(&form("paypal", "txn_id=&payment_status=Completed"))
-        .expect(201, "", "");
+        .assert_unmarked(201);
     for reason in ["paymentreview", "authorization"] {
         let pending = form(
             "paypal",
             &format!("txn_id=d&payment_status=Pending&pending_reason={reason}"),
         );
-        proxy.send(&pending).expect(201, "", "executed");
+        proxy.send(&pending).assert_executed(201);
     }
     assert_eq!(upstream.executions_total(), 7);
 }
@@ -523,7 +527,7 @@ fn batch_recipe_loses_no_event() {
                         .header("X-Signature", status)
                         .body(batch),
                 )
-                .expect(201, "", status);
+                .assert_marked(201, status);
         }
     }
     let handled: Vec<_> = upstream
@@ -590,20 +594,20 @@ fn event_is_handled_once_after_failures_inside_a_200() {
         answer(&[("Content-Encoding", "gzip")], compressed),
     ] {
         upstream.set_script(failure);
-        proxy.send(&event).expect(200, "", "released");
+        proxy.send(&event).assert_released(200);
     }
 
     // The preset still applies. By default, a 500 would be stored.
     upstream.set_script(Script::on_request(|exchange| {
         exchange.respond(500, &[], b"")
     }));
-    proxy.send(&event).expect(500, "", "released");
+    proxy.send(&event).assert_released(500);
 
     upstream.set_script(acknowledge("success"));
-    proxy.send(&event).expect(200, "", "executed");
+    proxy.send(&event).assert_executed(200);
     let replay = proxy.send(&event);
 
-    assert_eq!(replay.expect(200, "", "replayed").text(), "success");
+    assert_eq!(replay.assert_replayed(200).text(), "success");
     assert_eq!(upstream.requests().len(), 7);
     assert_eq!(upstream.executions_total(), 1);
 }
@@ -619,13 +623,13 @@ fn event_is_handled_once_after_a_failure_in_xml() {
         .header("Content-Type", "text/xml")
         .body("<xml><transaction_id><![CDATA[42]]></transaction_id></xml>");
 
-    proxy.send(&event).expect(200, "", "released");
+    proxy.send(&event).assert_released(200);
 
     upstream.set_script(acknowledge(
         "<xml><return_code><![CDATA[SUCCESS]]></return_code></xml>",
     ));
-    proxy.send(&event).expect(200, "", "executed");
-    proxy.send(&event).expect(200, "", "replayed");
+    proxy.send(&event).assert_executed(200);
+    proxy.send(&event).assert_replayed(200);
     assert_eq!(upstream.executions_total(), 1);
 }
 
@@ -651,8 +655,8 @@ fn delivery_waits_for_a_different_forgery_that_fails_inside_a_200() {
     proxy.wait_for_waiters(1);
     latch.open();
 
-    forged.response().expect(200, "", "released");
-    real.response().expect(200, "", "executed");
+    forged.response().assert_released(200);
+    real.response().assert_executed(200);
     assert_eq!(upstream.executions_total(), 1);
 }
 
@@ -677,7 +681,7 @@ fn body_that_could_hide_a_failure_is_an_unknown_outcome() {
         assert_eq!(first.idempotency_status(), "unknown", "{id}: {first:?}");
 
         let redelivery = proxy.send(&alipay_event(id));
-        redelivery.expect(409, "outcome-unknown", "unknown");
+        redelivery.assert_problem(409, "outcome-unknown", "unknown");
     }
     assert_eq!(upstream.requests().len(), 3);
 }
@@ -705,7 +709,7 @@ fn only_a_success_in_xml_is_stored_whatever_its_charset() {
         let upstream = Upstream::start(script);
         let proxy = Proxy::builder(&upstream).route(&recipe("wechat")).start();
 
-        proxy.send(&event).expect(200, "", status);
+        proxy.send(&event).assert_marked(200, status);
         proxy.send(&event);
         assert_eq!(upstream.requests().len(), deliveries);
     }
@@ -718,10 +722,12 @@ fn probe_does_not_have_to_answer_with_the_success() {
     let route = format!("{}\n{probe}", recipe("alipay"));
     let proxy = Proxy::builder(&upstream).route(&route).start();
     let event = alipay_event("n1");
-    proxy.send(&event).expect(502, "outcome-unknown", "unknown");
+    proxy
+        .send(&event)
+        .assert_problem(502, "outcome-unknown", "unknown");
 
     upstream.set_script(answer(&[], r#"{"id":"n1"}"#));
-    proxy.send(&event).expect(200, "", "replayed");
+    proxy.send(&event).assert_replayed(200);
     assert_eq!(upstream.executions_total(), 1);
 }
 

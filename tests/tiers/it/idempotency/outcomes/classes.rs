@@ -183,8 +183,8 @@ fn route_overrides_individual_outcome_lists() {
         .route("name = \"r\"\npath = \"/410\"\noutcome = { release = [] }")
         .start();
     let request = |path: &str| Req::post(path).auth("a").key(path);
-    proxy.send(&request("/410?")).expect(410, "", "executed");
-    proxy.send(&request("/500?")).expect(500, "", "unknown");
+    proxy.send(&request("/410?")).assert_executed(410);
+    proxy.send(&request("/500?")).assert_marked(500, "unknown");
 }
 
 fn database_outage() -> Upstream {
@@ -197,9 +197,9 @@ fn database_outage() -> Upstream {
 fn replayed_500_is_counted_until_it_is_purged() {
     let upstream = database_outage();
     let proxy = Proxy::builder(&upstream).start();
-    proxy.send(&Req::pay("k1")).expect(500, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(500);
     upstream.set_script(Script::pay());
-    proxy.send(&Req::pay("k1")).expect(500, "", "replayed");
+    proxy.send(&Req::pay("k1")).assert_replayed(500);
     expect_success(keys(
         &proxy,
         &[
@@ -214,8 +214,8 @@ fn replayed_500_is_counted_until_it_is_purged() {
             "outage",
         ],
     ));
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
-    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
+    proxy.send(&Req::pay("k1")).assert_replayed(201);
     assert_eq!(
         Scrape::fetch(&proxy).get("oncegate_replayed_server_errors_total{route=\"_defaults\"}"),
         1.0
@@ -229,12 +229,12 @@ fn unknown_500_is_executed_after_a_probe() {
     let proxy = with_probe(Proxy::builder(&upstream), "0s")
         .defaults("outcome.unknown = [500]")
         .start();
-    proxy.send(&Req::pay("k1")).expect(500, "", "unknown");
+    proxy.send(&Req::pay("k1")).assert_marked(500, "unknown");
     proxy
         .send(&Req::pay("k1"))
-        .expect(409, "outcome-unknown", "unknown");
+        .assert_problem(409, "outcome-unknown", "unknown");
     upstream.set_script(by_method(pay, not_found));
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -255,16 +255,16 @@ fn persisted_query_is_resent_with_the_same_key() {
     assert_eq!(
         proxy
             .send(&Req::pay("k1").body("hash"))
-            .expect(200, "", "released")
+            .assert_released(200)
             .text(),
         MISS
     );
     proxy
         .send(&Req::pay("k1").body("hash and query"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     proxy
         .send(&Req::pay("k1").body("hash and query"))
-        .expect(201, "", "replayed");
+        .assert_replayed(201);
     assert_eq!(upstream.executions("k1"), 1);
 }
 

@@ -32,7 +32,7 @@ fn h2_reset_during_upload_does_not_claim_key() {
         h2.round_trip();
     }
     // The key is still unclaimed.
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     assert_eq!(upstream.requests().len(), 1);
 }
 
@@ -123,7 +123,7 @@ fn chunked_response_is_stored_after_disconnect() {
     client.reset();
     latch.open();
     let replay = proxy.send_until_not(&Req::pay("k1"), "in-progress");
-    replay.expect(200, "", "replayed");
+    replay.assert_replayed(200);
     assert_eq!(replay.text(), "begin end");
     assert_eq!(upstream.executions("k1"), 1);
 }
@@ -137,8 +137,8 @@ fn pipelined_requests_execute_once_despite_disconnect() {
     upstream.wait_requests(1);
     client.half_close();
     latch.open();
-    client.response().expect(201, "", "executed");
-    client.response().expect(201, "", "executed");
+    client.response().assert_executed(201);
+    client.response().assert_executed(201);
     client.expect_closed();
     // After a reset, the running request completes. The pipelined one may or may not have started.
     let latch = Latch::new();
@@ -153,7 +153,7 @@ fn pipelined_requests_execute_once_despite_disconnect() {
     latch.open();
     proxy
         .send_until_not(&Req::pay("third"), "in-progress")
-        .expect(201, "", "replayed");
+        .assert_replayed(201);
     let fourth = proxy.send_until_not(&Req::pay("fourth"), "in-progress");
     assert_eq!(fourth.status, 201);
     for key in ["first", "second", "third", "fourth"] {
@@ -174,10 +174,7 @@ fn half_closed_client_receives_rest_of_stream() {
     latch.open();
     client.read_until(b"second\r\n0\r\n\r\n");
     assert_eq!(
-        proxy
-            .send(&Req::pay("k1"))
-            .expect(200, "", "replayed")
-            .text(),
+        proxy.send(&Req::pay("k1")).assert_replayed(200).text(),
         "firstsecond"
     );
 }
@@ -213,7 +210,7 @@ fn number_of_abandoned_streams_is_bounded() {
                 .key(&format!("k{number}"))
                 .auth("alice")
                 .body("{}");
-            proxy.send_until_not(&retry, "in-progress").expect(
+            proxy.send_until_not(&retry, "in-progress").assert_problem(
                 409,
                 "response-not-stored",
                 "executed",
@@ -221,7 +218,7 @@ fn number_of_abandoned_streams_is_bounded() {
         }
     }
     assert!(!upstream.is_closed(0) && !upstream.is_closed(1));
-    proxy.send(&Req::pay("other")).expect(201, "", "executed");
+    proxy.send(&Req::pay("other")).assert_executed(201);
 }
 
 #[test]

@@ -95,7 +95,7 @@ fn claim_applied_after_its_release_is_released_again() {
     let (proxy, delays) = start(&upstream, 1);
     let request = Req::pay("k1");
     // The first write is delayed and the second succeeds. The upstream's 429 then releases the key.
-    request.send(&proxy.address).expect(429, "", "released");
+    request.send(&proxy.address).assert_released(429);
     assert_eq!(
         proxy.runtime.block_on(delays.deliver()),
         [SwapResult::Applied],
@@ -105,7 +105,7 @@ fn claim_applied_after_its_release_is_released_again() {
     loop {
         let response = request.send(&proxy.address);
         if response.status == 201 {
-            response.expect(201, "", "executed");
+            response.assert_executed(201);
             break;
         }
         // The delayed claim blocks the key until the release is repeated, one lease later.
@@ -126,7 +126,7 @@ fn abandoned_claim_is_released_even_if_applied_late() {
     let request = Req::pay("k1");
     request
         .send(&proxy.address)
-        .expect(503, "store-unavailable", "not-executed");
+        .assert_problem(503, "store-unavailable", "not-executed");
     assert_eq!(upstream.executions("k1"), 0);
     *delays.claims_to_delay.lock().unwrap() = 0;
     // The release runs in the background, and must not fall between two of the delayed writes.
@@ -154,9 +154,7 @@ fn abandoned_claim_is_released_even_if_applied_late() {
 fn retried_claim_writes_share_one_token() {
     let upstream = busy_once();
     let (proxy, delays) = start(&upstream, 3);
-    Req::pay("k1")
-        .send(&proxy.address)
-        .expect(429, "", "released");
+    Req::pay("k1").send(&proxy.address).assert_released(429);
     let attempts = delays.delayed.lock().unwrap();
     let tokens: Vec<ClaimToken> = attempts.iter().map(|(_, record)| record.token).collect();
     assert_eq!(tokens.len(), 3);

@@ -57,11 +57,13 @@ fn waiting_duplicates_give_up_their_memory_first() {
 
     proxy
         .send(&Req::pay("large").body(vec![b'x'; 1 << 20]))
-        .expect(201, "", "executed");
-    waiting.response().expect(409, "in-progress", "in-progress");
+        .assert_executed(201);
+    waiting
+        .response()
+        .assert_problem(409, "in-progress", "in-progress");
     latch.open();
-    first.response().expect(201, "", "executed");
-    proxy.send(&slow).expect(201, "", "replayed");
+    first.response().assert_executed(201);
+    proxy.send(&slow).assert_replayed(201);
     assert_eq!(upstream.executions_total(), 2);
 }
 
@@ -76,7 +78,9 @@ fn one_route_cannot_take_every_waiter() {
     latch.wait_for_waiters(2);
     clients.extend((0..3).map(|_| busy.begin(proxy.address())));
     proxy.wait_for_waiters(3);
-    proxy.send(&busy).expect(409, "in-progress", "in-progress");
+    proxy
+        .send(&busy)
+        .assert_problem(409, "in-progress", "in-progress");
     clients.extend((0..3).map(|_| other.begin(proxy.address())));
     proxy.wait_for_waiters(6);
     latch.open();
@@ -119,12 +123,10 @@ fn lookups_and_probes_count_towards_max_executions() {
         latch.wait_for_waiters(2);
         let text = proxy
             .send(&requests[2])
-            .expect(503, "overloaded", "not-executed")
+            .assert_problem(503, "overloaded", "not-executed")
             .text();
         assert!(text.contains("requests to this endpoint"), "{text}");
-        proxy
-            .send(&Req::pay("bystander"))
-            .expect(201, "", "executed");
+        proxy.send(&Req::pay("bystander")).assert_executed(201);
         latch.open();
         assert_eq!(
             held.map(|mut client| client.response().status),
@@ -154,12 +156,14 @@ fn two_routes_that_hang_leave_upstream_connections_for_a_third() {
         running.extend((0..share).map(|number| request(path, number).begin(proxy.address())));
         latch.wait_for_waiters(running.len());
         let mut excess = request(path, share).begin(proxy.address());
-        proxy.send(&Req::pay(path)).expect(201, "", "executed");
-        excess.response().expect(503, "overloaded", "not-executed");
+        proxy.send(&Req::pay(path)).assert_executed(201);
+        excess
+            .response()
+            .assert_problem(503, "overloaded", "not-executed");
     }
     latch.open();
     for client in &mut running {
-        client.response().expect(201, "", "executed");
+        client.response().assert_executed(201);
     }
     assert_eq!(upstream.executions_total(), 15);
 }
@@ -176,7 +180,7 @@ fn without_routes_all_upstream_connections_are_usable() {
     latch.wait_for_waiters(16);
     proxy
         .send(&Req::pay("excess"))
-        .expect(503, "overloaded", "not-executed");
+        .assert_problem(503, "overloaded", "not-executed");
     latch.open();
     upstream.wait_executions(16);
 }
@@ -202,17 +206,15 @@ fn abandoned_streams_are_counted_per_route() {
             proxy.log_count("\"bytes\":5,") == index + 1
         });
     }
-    proxy.send_until_not(&requests[2], "in-progress").expect(
-        409,
-        "response-not-stored",
-        "executed",
-    );
+    proxy
+        .send_until_not(&requests[2], "in-progress")
+        .assert_problem(409, "response-not-stored", "executed");
     latch.open();
     for request in &requests[..2] {
         assert_eq!(
             proxy
                 .send_until_not(request, "in-progress")
-                .expect(200, "", "replayed")
+                .assert_replayed(200)
                 .text(),
             "hello"
         );

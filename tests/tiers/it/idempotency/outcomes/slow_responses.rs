@@ -71,7 +71,7 @@ fn both_framings_are_streamed_and_replayed() {
         latch.open();
         client.read_until(end.as_bytes());
         let replay = client.expect_usable(&request());
-        assert_eq!(replay.expect(201, "", "replayed").text(), "firstlast");
+        assert_eq!(replay.assert_replayed(201).text(), "firstlast");
         assert_eq!(
             trailer(&replay, "x-sum").len(),
             usize::from(head == CHUNKED)
@@ -90,7 +90,7 @@ fn disconnect_does_not_stop_the_recording() {
     assert_eq!(
         proxy
             .send_until_not(&request(), "in-progress")
-            .expect(201, "", "replayed")
+            .assert_replayed(201)
             .text(),
         "firstlast"
     );
@@ -120,7 +120,7 @@ fn client_that_does_not_read_does_not_stop_the_recording() {
     assert!(
         proxy
             .send_until_not(&retry, "in-progress")
-            .expect(201, "", "replayed")
+            .assert_replayed(201)
             .body
             == expected
     );
@@ -141,7 +141,7 @@ fn body_that_breaks_off_is_aborted_and_its_key_stays_used() {
         assert_eq!(
             proxy
                 .send(&request())
-                .expect(409, "response-not-stored", "executed")
+                .assert_problem(409, "response-not-stored", "executed")
                 .json()["original_status"],
             201
         );
@@ -164,7 +164,7 @@ fn body_that_outgrows_the_limit_is_delivered_but_not_kept() {
     assert_eq!(memchr::memchr_iter(b'~', &rest).count(), 100_000);
     proxy
         .send(&request())
-        .expect(409, "response-not-stored", "executed");
+        .assert_problem(409, "response-not-stored", "executed");
     assert_eq!(upstream.executions("k"), 1);
 }
 
@@ -186,7 +186,7 @@ fn response_that_cannot_be_stored_never_ends() {
         upstream.set_script(Script::pay());
         proxy
             .send_until_not(&request(), "in-progress")
-            .expect(201, "", "executed");
+            .assert_executed(201);
         latch.open();
         let (rest, is_closed) = client.read_to_end();
         assert!(
@@ -237,7 +237,7 @@ fn route_whose_outcome_depends_on_the_body_keeps_buffering() {
     latch.wait_for_waiters(1);
     assert!(client.is_silent_for(Duration::from_millis(400)));
     latch.open();
-    client.response().expect(200, "", "released");
+    client.response().assert_released(200);
 }
 
 fn http_1_0(request: &Req) -> String {
@@ -275,10 +275,10 @@ fn http_1_0_client_is_told_that_a_body_of_unknown_length_broke_off() {
         latch.open();
         client
             .response()
-            .expect(502, "response-not-stored", "executed");
+            .assert_problem(502, "response-not-stored", "executed");
         connect()
             .expect_usable(&request())
-            .expect(409, "response-not-stored", "executed");
+            .assert_problem(409, "response-not-stored", "executed");
         assert_eq!(upstream.executions("k"), 1);
     }
 }
@@ -293,7 +293,7 @@ fn http_1_0_response_is_streamed_only_with_a_length_and_holds_no_upstream_connec
         let mut client = proxy.send_raw(http_1_0(&request()));
         latch.wait_for_waiters(1);
         upstream.set_script(Script::pay());
-        proxy.send(&Req::pay("other")).expect(201, "", "executed");
+        proxy.send(&Req::pay("other")).assert_executed(201);
         if head == SIZED {
             client.read_until(b"first");
             latch.open();
@@ -303,13 +303,13 @@ fn http_1_0_response_is_streamed_only_with_a_length_and_holds_no_upstream_connec
             assert_eq!(
                 client
                     .response()
-                    .expect(201, "", "executed")
+                    .assert_executed(201)
                     .header("content-length"),
                 Some("9")
             );
         }
         assert_eq!(
-            proxy.send(&request()).expect(201, "", "replayed").text(),
+            proxy.send(&request()).assert_replayed(201).text(),
             "firstlast"
         );
         assert_eq!(upstream.executions("k"), 1);
@@ -327,7 +327,7 @@ fn trailers_of_an_unstored_stream_cannot_set_the_idempotency_status() {
         .defaults("max_response_body = \"1KiB\"")
         .start();
     let response = proxy.send(&request());
-    response.expect(201, "", "executed");
+    response.assert_executed(201);
     assert_eq!(
         (
             trailer(&response, "x-sum"),
@@ -337,7 +337,7 @@ fn trailers_of_an_unstored_stream_cannot_set_the_idempotency_status() {
     );
     proxy
         .send(&request())
-        .expect(409, "response-not-stored", "executed");
+        .assert_problem(409, "response-not-stored", "executed");
     assert_eq!(upstream.executions("k"), 1);
 }
 

@@ -178,7 +178,9 @@ fn endless_conflicts_reject_the_request() {
     let upstream = Upstream::payments();
     let conflicts = (0..100).map(|_| Fault::reply(WriteKind::Claim, Ok(Written::Conflict(None))));
     let setup = Setup::start(&upstream, "", conflicts);
-    setup.pay().expect(503, "store-unavailable", "not-executed");
+    setup
+        .pay()
+        .assert_problem(503, "store-unavailable", "not-executed");
     assert_eq!(
         (setup.count(WriteKind::Claim), upstream.executions_total()),
         (32, 0)
@@ -200,9 +202,9 @@ fn key_is_executed_once_if_the_store_grants_two_claims() {
     });
     clients[loser]
         .response()
-        .expect(409, "in-progress", "in-progress");
+        .assert_problem(409, "in-progress", "in-progress");
     latch.open();
-    clients[1 - loser].response().expect(201, "", "executed");
+    clients[1 - loser].response().assert_executed(201);
     assert_eq!(
         (setup.count(WriteKind::Release), upstream.executions_total()),
         (1, 1)
@@ -234,7 +236,7 @@ fn key_is_claimed_again_if_its_claim_took_half_the_lease() {
         tokio::time::sleep(Duration::from_millis(2100)).await
     });
     let setup = Setup::start(&upstream, "lease = \"4s\"", [slow]);
-    setup.pay().expect(201, "", "executed");
+    setup.pay().assert_executed(201);
     assert_eq!(
         setup.writes.lock()[..3],
         [WriteKind::Claim, WriteKind::Release, WriteKind::Claim]
@@ -269,7 +271,7 @@ fn claim_is_released_if_the_grace_period_ends_before_it_has_a_connection() {
         setup.faults.lock().unwrap().push_back(end_grace);
         Req::pay("k1")
             .send(address)
-            .expect(503, "draining", "not-executed");
+            .assert_problem(503, "draining", "not-executed");
         assert_eq!(
             (setup.count(WriteKind::Release), upstream.executions_total()),
             (1, 0)
@@ -288,13 +290,13 @@ fn request_is_not_sent_on_a_pooled_connection_after_the_grace_period() {
     let setup = Setup::with_upstream_section(&section, "", []);
     Req::pay("first")
         .send(&setup.proxy.address)
-        .expect(201, "", "executed");
+        .assert_executed(201);
     let shutdown = setup.proxy.shutdown.clone();
     let end_grace = Fault::delay(WriteKind::Claim, async move {
         shutdown.advance(Phase::GraceExpired);
     });
     setup.faults.lock().unwrap().push_back(end_grace);
-    setup.pay().expect(503, "draining", "not-executed");
+    setup.pay().assert_problem(503, "draining", "not-executed");
     assert_eq!(
         (
             setup.count(WriteKind::Release),
@@ -334,7 +336,7 @@ fn shutdown_stores_the_status_of_a_response_that_is_being_buffered() {
     shutdown.advance(Phase::GraceExpired);
     client
         .response()
-        .expect(502, "response-not-stored", "executed");
+        .assert_problem(502, "response-not-stored", "executed");
     assert_eq!(
         (
             setup.count(WriteKind::Completion),
@@ -354,7 +356,7 @@ fn shutdown_cancels_the_retry_of_an_outcome_write() {
         "",
         [Fault::reply(WriteKind::Completion, unreachable()), endless],
     );
-    setup.pay().expect(201, "", "unrecorded");
+    setup.pay().assert_marked(201, "unrecorded");
     retry.recv_timeout(DEADLINE).unwrap();
     setup.proxy.shutdown.advance(Phase::GraceExpired);
     assert_eq!(
@@ -405,12 +407,12 @@ fn failed_renewal_is_repeated_and_a_pending_one_precedes_the_outcome() {
         "lease = \"6s\"",
         [Fault::reply(WriteKind::Renewal, indeterminate()), overtaken],
     );
-    setup.pay().expect(201, "", "executed");
+    setup.pay().assert_executed(201);
     assert_eq!(
         setup.writes.lock()[..3],
         [WriteKind::Claim, WriteKind::Renewal, WriteKind::Renewal]
     );
-    setup.pay().expect(201, "", "replayed");
+    setup.pay().assert_replayed(201);
     assert_eq!(upstream.executions_total(), 1);
 }
 
@@ -422,8 +424,8 @@ fn release_whose_reply_was_lost_is_reported_as_released() {
         "",
         [Fault::reply(WriteKind::Release, indeterminate()).applied()],
     );
-    setup.pay().expect(429, "", "released");
-    setup.pay().expect(201, "", "executed");
+    setup.pay().assert_released(429);
+    setup.pay().assert_executed(201);
     assert_eq!(upstream.executions_total(), 2);
 }
 
@@ -433,8 +435,8 @@ fn failed_release_is_repeated() {
     let faults =
         [unreachable(), unreachable()].map(|reply| Fault::reply(WriteKind::Release, reply));
     let setup = Setup::start(&upstream, "", faults);
-    setup.pay().expect(429, "", "unrecorded");
-    setup.pay_until_settled().expect(201, "", "executed");
+    setup.pay().assert_marked(429, "unrecorded");
+    setup.pay_until_settled().assert_executed(201);
     assert_eq!(
         (setup.count(WriteKind::Release), upstream.executions_total()),
         (3, 2)
@@ -450,7 +452,7 @@ fn shutdown_cancels_the_retry_of_a_release() {
         "",
         [Fault::reply(WriteKind::Release, unreachable()), endless],
     );
-    setup.pay().expect(429, "", "unrecorded");
+    setup.pay().assert_marked(429, "unrecorded");
     retry.recv_timeout(DEADLINE).unwrap();
     setup.proxy.shutdown.advance(Phase::GraceExpired);
     assert_eq!(
@@ -473,10 +475,10 @@ fn release_is_not_retried_on_a_frozen_store() {
         )
     });
     let setup = Setup::start(&upstream, "lease = \"2s\"", faults);
-    setup.pay().expect(429, "", "unrecorded");
+    setup.pay().assert_marked(429, "unrecorded");
     setup
         .pay_until_settled()
-        .expect(409, "outcome-unknown", "unknown");
+        .assert_problem(409, "outcome-unknown", "unknown");
     // One attempt before the response, one after it, and one a lease later.
     setup.wait_for_writes(WriteKind::Release, 3);
     assert_eq!(
@@ -500,8 +502,8 @@ fn outcome_write_is_repeated_after_every_transient_error() {
         "",
         replies.map(|reply| Fault::reply(WriteKind::Completion, reply)),
     );
-    setup.pay().expect(201, "", "unrecorded");
-    setup.pay_until_settled().expect(201, "", "replayed");
+    setup.pay().assert_marked(201, "unrecorded");
+    setup.pay_until_settled().assert_replayed(201);
     assert_eq!(
         (
             setup.count(WriteKind::Completion),
@@ -527,10 +529,10 @@ fn outcome_write_ends_at_a_definite_reply() {
         let upstream = Upstream::payments();
         let faults = [unreachable(), reply].map(|reply| Fault::reply(WriteKind::Completion, reply));
         let setup = Setup::start(&upstream, "lease = \"2s\"", faults);
-        setup.pay().expect(201, "", "unrecorded");
+        setup.pay().assert_marked(201, "unrecorded");
         setup
             .pay_until_settled()
-            .expect(409, "outcome-unknown", "unknown");
+            .assert_problem(409, "outcome-unknown", "unknown");
         assert_eq!(
             (
                 setup.count(WriteKind::Completion),
@@ -549,9 +551,9 @@ fn repeated_outcome_write_accepts_its_earlier_copy() {
         "",
         [Fault::reply(WriteKind::Completion, unreachable()).applied()],
     );
-    setup.pay().expect(201, "", "unrecorded");
+    setup.pay().assert_marked(201, "unrecorded");
     setup.wait_for_writes(WriteKind::Completion, 2);
-    setup.pay().expect(201, "", "replayed");
+    setup.pay().assert_replayed(201);
     assert_eq!(upstream.executions_total(), 1);
 }
 
@@ -570,14 +572,16 @@ fn result_of_a_probe_is_replayed_only_once_it_is_stored() {
     let faults = [unreachable(), Ok(Written::Conflict(None))]
         .map(|reply| Fault::reply(WriteKind::Resolution, reply));
     let setup = Setup::start(&upstream, config, faults);
-    setup.pay().expect(502, "outcome-unknown", "unknown");
+    setup
+        .pay()
+        .assert_problem(502, "outcome-unknown", "unknown");
     let retry = || {
         wait_for("a probe", || {
             Some(setup.pay()).filter(|reply| reply.problem_type() != "outcome-unknown")
         })
     };
     assert_eq!(retry().problem_type(), "store-unavailable");
-    assert_eq!(retry().expect(200, "", "replayed").text(), "paid");
+    assert_eq!(retry().assert_replayed(200).text(), "paid");
     assert_eq!(
         (
             setup.count(WriteKind::Resolution),
@@ -605,10 +609,10 @@ fn cancellation_is_reported_only_once_it_is_stored() {
 
     // First the claim fails, and then the write of the outcome.
     for _ in 0..2 {
-        send(cancel(payment("k1"))).expect(503, "store-unavailable", "not-executed");
+        send(cancel(payment("k1"))).assert_problem(503, "store-unavailable", "not-executed");
     }
     for request in [cancel(payment("k1")), payment("k1")] {
-        send(request).expect(409, "in-progress", "in-progress");
+        send(request).assert_problem(409, "in-progress", "in-progress");
     }
 
     drop(resume);
@@ -640,7 +644,7 @@ fn cancellation_is_not_reported_if_it_is_fenced_or_the_store_has_lost_data() {
     ] {
         let setup = Setup::start(&upstream, VERIFIED_CALLERS, [fault]);
         let response = cancel(payment("k1")).send(&setup.proxy.address);
-        response.expect(503, "store-unavailable", "not-executed");
+        response.assert_problem(503, "store-unavailable", "not-executed");
     }
     assert_eq!(upstream.executions_total(), 0);
 }

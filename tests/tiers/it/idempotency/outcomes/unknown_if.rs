@@ -28,13 +28,13 @@ fn failure_inside_a_200_is_probed() {
     assert_eq!(
         proxy
             .send(&Req::pay("k1"))
-            .expect(200, "", "unknown")
+            .assert_marked(200, "unknown")
             .text(),
         FAILURE
     );
     upstream.set_script(by_method(pay, not_found));
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
-    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
+    proxy.send(&Req::pay("k1")).assert_replayed(201);
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -134,8 +134,8 @@ fn matching_response_is_not_sampled_by_a_check() {
         .start();
     proxy
         .send(&transfer("failed").body(r#"{"amount": 0}"#))
-        .expect(201, "", "unknown");
-    proxy.send(&transfer("paid")).expect(201, "", "executed");
+        .assert_marked(201, "unknown");
+    proxy.send(&transfer("paid")).assert_executed(201);
     let series = "oncegate_probe_checks_total{route=\"_defaults\",verdict=\"executed\"}";
     proxy.wait_until(series, || Scrape::fetch(&proxy).get(series) == 1.0);
     let stamp = |row: usize| {

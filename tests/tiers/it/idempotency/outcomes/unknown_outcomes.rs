@@ -17,15 +17,17 @@ fn unknown_outcome_is_reexecuted_only_with_retry_policy() {
         .start();
     proxy
         .send(&Req::pay("hold"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     let retry = Req::post("/retry").auth("a").key("retry");
-    proxy.send(&retry).expect(502, "outcome-unknown", "unknown");
+    proxy
+        .send(&retry)
+        .assert_problem(502, "outcome-unknown", "unknown");
     upstream.set_script(Script::pay());
     proxy
         .send(&Req::pay("hold"))
-        .expect(409, "outcome-unknown", "unknown");
-    proxy.send(&retry).expect(201, "", "executed");
-    proxy.send(&retry).expect(201, "", "replayed");
+        .assert_problem(409, "outcome-unknown", "unknown");
+    proxy.send(&retry).assert_executed(201);
+    proxy.send(&retry).assert_replayed(201);
     assert_eq!(
         (upstream.executions("hold"), upstream.executions("retry")),
         (1, 2)
@@ -41,7 +43,7 @@ fn unknown_outcome_response_has_a_timestamp() {
     let proxy = Proxy::builder(&upstream).start();
     proxy.send(&Req::pay("k1"));
     let held = proxy.send(&Req::pay("k1"));
-    held.expect(409, "outcome-unknown", "unknown");
+    held.assert_problem(409, "outcome-unknown", "unknown");
     let since = held.json()["since"]
         .as_str()
         .expect("the problem has a `since` member")

@@ -42,7 +42,7 @@ fn repeated_element_leaves_the_outcome_unknown() {
         }));
 
         let key = codes.join("-");
-        proxy.send(&Req::pay(&key)).expect(200, "", status);
+        proxy.send(&Req::pay(&key)).assert_marked(200, status);
         proxy.send(&Req::pay(&key));
         assert_eq!(upstream.executions(&key), executions, "{key}");
     }
@@ -59,10 +59,10 @@ fn array_of_errors_leaves_the_outcome_unknown() {
         .defaults("outcome.unknown_if = ['json:/error/code=Internal']")
         .start();
 
-    proxy.send(&Req::pay("k")).expect(200, "", "unknown");
+    proxy.send(&Req::pay("k")).assert_marked(200, "unknown");
 
     let retry = proxy.send(&Req::pay("k"));
-    retry.expect(409, "outcome-unknown", "unknown");
+    retry.assert_problem(409, "outcome-unknown", "unknown");
     assert_eq!(upstream.executions("k"), 1);
 }
 
@@ -81,7 +81,7 @@ fn header_releases_only_with_a_readable_body() {
         assert_eq!(first.idempotency_status(), "unknown", "{key}");
 
         let retry = proxy.send(&Req::pay(key));
-        retry.expect(409, "outcome-unknown", "unknown");
+        retry.assert_problem(409, "outcome-unknown", "unknown");
         assert_eq!(upstream.executions(key), 1, "{key}");
     }
 
@@ -94,10 +94,10 @@ fn header_releases_only_with_a_readable_body() {
         upstream.set_script(Script::on_request(move |exchange| {
             respond(exchange, header, &body);
         }));
-        proxy.send(&Req::pay(key)).expect(200, "", "released");
+        proxy.send(&Req::pay(key)).assert_released(200);
 
         upstream.set_script(Script::pay());
-        proxy.send(&Req::pay(key)).expect(201, "", "executed");
+        proxy.send(&Req::pay(key)).assert_executed(201);
         assert_eq!(upstream.executions(key), 1, "{key}");
     }
 }

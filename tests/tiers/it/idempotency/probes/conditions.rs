@@ -47,14 +47,14 @@ fn lose(upstream: &Upstream, proxy: &Proxy, loss: fn(&mut Exchange)) {
     upstream.set_script(Script::on_request(loss));
     proxy
         .send(&Req::pay("k"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
 }
 
 #[track_caller]
 fn expect_held(proxy: &Proxy) {
     proxy
         .send(&Req::pay("k"))
-        .expect(409, "outcome-unknown", "unknown");
+        .assert_problem(409, "outcome-unknown", "unknown");
 }
 
 #[test]
@@ -96,7 +96,7 @@ fn unreadable_body_is_inconclusive_but_a_404_with_errors_shows_absence() {
     upstream.set_script(by_method(pay, |exchange| {
         exchange.respond(404, &[], ERRORS)
     }));
-    proxy.send(&Req::pay("k")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k")).assert_executed(201);
     assert_eq!(upstream.executions("k"), 1);
 }
 
@@ -138,7 +138,7 @@ fn empty_204_shows_an_execution() {
     lose(&upstream, &proxy, lose_response);
 
     upstream.set_script(by_method(pay, |exchange| exchange.respond(204, &[], b"")));
-    proxy.send(&Req::pay("k")).expect(204, "", "replayed");
+    proxy.send(&Req::pay("k")).assert_replayed(204);
     assert_eq!(upstream.executions("k"), 1);
 }
 
@@ -176,12 +176,12 @@ fn failure_in_a_header_does_not_show_absence() {
             .start();
         proxy
             .send(&payment("k"))
-            .expect(502, "outcome-unknown", "unknown");
+            .assert_problem(502, "outcome-unknown", "unknown");
 
         for request in [payment("k"), cancel(payment("k"))] {
             proxy
                 .send(&request)
-                .expect(409, "outcome-unknown", "unknown");
+                .assert_problem(409, "outcome-unknown", "unknown");
         }
         proxy.wait_log_text("the response matches `header:x-error`");
         assert_eq!(upstream.executions("k"), 1);
@@ -238,7 +238,7 @@ fn search_that_reports_a_failure_proves_nothing() {
     }
 
     upstream.set_script(serve(&[("/payments/k", br#"{"rows": [{"key": "k"}]}"#)]));
-    proxy.send(&Req::pay("k")).expect(200, "", "replayed");
+    proxy.send(&Req::pay("k")).assert_replayed(200);
     assert_eq!(upstream.executions("k"), 1);
 }
 
@@ -259,7 +259,7 @@ fn fetch_that_reports_a_failure_is_not_replayed() {
     }
 
     upstream.set_script(serve(&[search, ("/rows/7", b"{}")]));
-    proxy.send(&Req::pay("k")).expect(200, "", "replayed");
+    proxy.send(&Req::pay("k")).assert_replayed(200);
     assert_eq!(upstream.executions("k"), 1);
 }
 
@@ -284,7 +284,7 @@ fn control_that_reports_a_failure_passes_only_for_a_search() {
 
     let search = builder(&upstream).defaults(BY_STATUS).defaults(BY_SEARCH);
     proxy.reload(&search).unwrap();
-    proxy.send(&Req::pay("k")).expect(200, "", "replayed");
+    proxy.send(&Req::pay("k")).assert_replayed(200);
     assert_eq!(upstream.executions("k"), 1);
 }
 
@@ -294,7 +294,7 @@ fn check_and_explain_are_inconclusive_too() {
     let builder = builder(&upstream).defaults(BY_STATUS);
     let proxy = builder.start();
 
-    proxy.send(&Req::pay("k")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k")).assert_executed(201);
     wait_for_checks(&proxy, "inconclusive", 1);
 
     let file = builder.file();
@@ -330,7 +330,7 @@ fn refusal_in_a_header_does_not_fail_the_control() {
     assert_eq!(proxy.send(&stranger).status, 200);
     proxy
         .send(&stranger)
-        .expect(409, "outcome-unknown", "unknown");
+        .assert_problem(409, "outcome-unknown", "unknown");
 
     proxy.wait_log_text("probe.path: the response matches");
     proxy.expect_no_problem();

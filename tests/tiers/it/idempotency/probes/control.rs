@@ -47,10 +47,10 @@ fn probe_that_finds_anything_reports_no_success() {
             .start();
         proxy
             .send(&Req::pay("k1"))
-            .expect(502, "outcome-unknown", "unknown");
+            .assert_problem(502, "outcome-unknown", "unknown");
         proxy
             .send(&Req::pay("k1"))
-            .expect(409, "outcome-unknown", "unknown");
+            .assert_problem(409, "outcome-unknown", "unknown");
         assert_eq!(
             (&*failed_controls(&proxy), upstream.executions_total()),
             ("1", 0)
@@ -58,7 +58,7 @@ fn probe_that_finds_anything_reports_no_success() {
         proxy.wait_log_text("the control also says");
 
         upstream.set_script(by_method(pay, lookup));
-        proxy.send(&Req::pay("k2")).expect(201, "", "executed");
+        proxy.send(&Req::pay("k2")).assert_executed(201);
         wait_for_checks(&proxy, "inconclusive", 1);
         assert_eq!(failed_controls(&proxy), "2");
 
@@ -66,7 +66,7 @@ fn probe_that_finds_anything_reports_no_success() {
         upstream.set_script(by_method(pay, not_found));
         proxy
             .send(&Req::pay("k1"))
-            .expect(409, "outcome-unknown", "unknown");
+            .assert_problem(409, "outcome-unknown", "unknown");
         assert_eq!(upstream.executions("k1"), 0);
     }
 }
@@ -88,10 +88,10 @@ fn empty_result_is_no_success_although_the_control_passes() {
         let proxy = Proxy::builder(&upstream).defaults(BY_KEY).start();
         proxy
             .send(&Req::pay("k1"))
-            .expect(502, "outcome-unknown", "unknown");
+            .assert_problem(502, "outcome-unknown", "unknown");
         proxy
             .send(&Req::pay("k1"))
-            .expect(409, "outcome-unknown", "unknown");
+            .assert_problem(409, "outcome-unknown", "unknown");
         assert_eq!(
             (probe_count(&upstream), upstream.executions_total()),
             (2, 0),
@@ -127,7 +127,7 @@ fn control_must_get_the_status_of_a_lookup() {
             .start();
         proxy
             .send(&Req::pay("k1"))
-            .expect(502, "outcome-unknown", "unknown");
+            .assert_problem(502, "outcome-unknown", "unknown");
         assert_eq!(
             proxy.send(&Req::pay("k1")).status,
             if is_confirmed { 200 } else { 409 },
@@ -165,8 +165,8 @@ fn control_replaces_only_what_identifies_the_operation() {
         .body(r#"{"order": 7, "amount": 5}"#);
     proxy
         .send(&request)
-        .expect(502, "outcome-unknown", "unknown");
-    proxy.send(&request).expect(200, "", "replayed");
+        .assert_problem(502, "outcome-unknown", "unknown");
+    proxy.send(&request).assert_replayed(200);
     let requests = upstream.requests();
     let [probe, control] = [1, 2].map(|index| {
         requests[index]
@@ -217,10 +217,10 @@ fn control_keeps_the_quotes_that_the_probe_needed() {
     let proxy = Proxy::builder(&upstream).defaults(BY_KEY).start();
     proxy
         .send(&Req::pay("k1"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     proxy
         .send(&Req::pay("k1"))
-        .expect(409, "outcome-unknown", "unknown");
+        .assert_problem(409, "outcome-unknown", "unknown");
     assert_eq!(failed_controls(&proxy), "1");
 }
 
@@ -231,8 +231,8 @@ fn probe_by_time_has_no_control() {
     api.lose_responses();
     proxy
         .send(&transfer("k"))
-        .expect(502, "outcome-unknown", "unknown");
-    proxy.send(&transfer("k")).expect(200, "", "replayed");
+        .assert_problem(502, "outcome-unknown", "unknown");
+    proxy.send(&transfer("k")).assert_replayed(200);
     assert_eq!(
         (probe_count(&api.upstream), api.upstream.executions_total()),
         (1, 1)

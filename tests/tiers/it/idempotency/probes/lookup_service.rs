@@ -39,9 +39,9 @@ fn probes_checks_and_controls_go_to_the_service_and_clients_do_not() {
         let proxy = builder(&api, &service.url()).start();
         proxy
             .send(&Req::pay("paid-1"))
-            .expect(502, "outcome-unknown", "unknown");
+            .assert_problem(502, "outcome-unknown", "unknown");
         let replay = proxy.send(&Req::pay("paid-1"));
-        replay.expect(200, "", "replayed");
+        replay.assert_replayed(200);
         assert_eq!(
             (&*replay.text(), replay.header("Content-Type")),
             ("<Envelope/>", Some("text/xml"))
@@ -55,11 +55,11 @@ fn probes_checks_and_controls_go_to_the_service_and_clients_do_not() {
         api.set_script(by_method(lose_request, not_found));
         proxy
             .send(&Req::pay("lost"))
-            .expect(502, "outcome-unknown", "unknown");
+            .assert_problem(502, "outcome-unknown", "unknown");
         api.set_script(by_method(pay, not_found));
-        proxy.send(&Req::pay("paid-12")).expect(201, "", "executed");
+        proxy.send(&Req::pay("paid-12")).assert_executed(201);
         wait_for_checks(&proxy, "executed", 1);
-        proxy.send(&Req::pay("lost")).expect(201, "", "executed");
+        proxy.send(&Req::pay("lost")).assert_executed(201);
         assert_eq!(
             ["paid-1", "paid-12", "lost"].map(|key| api.executions(key)),
             [1; 3]
@@ -90,22 +90,19 @@ fn fetch_goes_to_the_service_of_its_route() {
         .start();
     proxy
         .send(&Req::pay("k1"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     assert_eq!(
-        proxy
-            .send(&Req::pay("k1"))
-            .expect(200, "", "replayed")
-            .text(),
+        proxy.send(&Req::pay("k1")).assert_replayed(200).text(),
         "from the service"
     );
     assert_eq!((probe_count(&api), service.requests().len()), (0, 3));
     let direct = Req::post("/direct").auth("a").key("k2");
     proxy
         .send(&direct)
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     proxy
         .send(&direct)
-        .expect(409, "outcome-unknown", "unknown");
+        .assert_problem(409, "outcome-unknown", "unknown");
     assert_eq!(
         (
             probe_count(&api),
@@ -131,12 +128,12 @@ fn failure_of_the_service_only_holds_the_record() {
     );
     proxy
         .send(&Req::pay("paid-1"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     service.stop();
     for _ in 0..4 {
         proxy
             .send(&Req::pay("paid-1"))
-            .expect(409, "outcome-unknown", "unknown");
+            .assert_problem(409, "outcome-unknown", "unknown");
     }
     proxy.wait_log_text("(probe.upstream)");
     let (code, rows) = doctor(&checked.file());
@@ -152,7 +149,7 @@ fn failure_of_the_service_only_holds_the_record() {
         ("ok", 200)
     );
     service.restart();
-    proxy.send(&Req::pay("paid-1")).expect(200, "", "replayed");
+    proxy.send(&Req::pay("paid-1")).assert_replayed(200);
     assert_eq!((probe_count(&api), api.executions_total()), (0, 1));
 }
 
@@ -164,16 +161,16 @@ fn reload_with_another_service_waits_for_a_new_check() {
         Upstream::start(lookup()),
     );
     let proxy = builder(&api, &old.url()).start();
-    proxy.send(&Req::pay("paid-1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("paid-1")).assert_executed(201);
     wait_for_checks(&proxy, "executed", 1);
     api.set_script(by_method(lose_response, not_found));
     proxy
         .send(&Req::pay("k"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     proxy.reload(&builder(&api, &new.url())).unwrap();
     proxy
         .send(&Req::pay("k"))
-        .expect(409, "outcome-unknown", "unknown");
+        .assert_problem(409, "outcome-unknown", "unknown");
     assert_eq!(
         (
             old.requests().len(),
@@ -283,8 +280,10 @@ fn service_compares_further_values_in_the_query() {
     let proxy = builder_with_title(&api, &service).start();
 
     let made = issue("made-1", TITLE);
-    proxy.send(&made).expect(502, "outcome-unknown", "unknown");
-    proxy.send(&made).expect(200, "", "replayed");
+    proxy
+        .send(&made)
+        .assert_problem(502, "outcome-unknown", "unknown");
+    proxy.send(&made).assert_replayed(200);
 
     // The service has this key from an earlier operation with another title.
     let reused = issue("reused", "another/title");
@@ -294,18 +293,16 @@ fn service_compares_further_values_in_the_query() {
     for request in [&reused, &untitled] {
         proxy
             .send(request)
-            .expect(502, "outcome-unknown", "unknown");
+            .assert_problem(502, "outcome-unknown", "unknown");
     }
 
     api.set_script(by_method(pay, not_found));
-    proxy
-        .send(&issue("made-2", TITLE))
-        .expect(201, "", "executed");
+    proxy.send(&issue("made-2", TITLE)).assert_executed(201);
     wait_for_checks(&proxy, "executed", 1);
-    proxy.send(&reused).expect(201, "", "executed");
+    proxy.send(&reused).assert_executed(201);
     proxy
         .send(&untitled)
-        .expect(409, "outcome-unknown", "unknown");
+        .assert_problem(409, "outcome-unknown", "unknown");
 
     let executions = ["made-1", "made-2", "reused", "untitled"].map(|key| api.executions(key));
     assert_eq!(executions, [1, 1, 1, 0]);
@@ -326,10 +323,10 @@ fn service_that_compares_only_the_query_confirms_nothing() {
     let request = issue("lost", TITLE);
     proxy
         .send(&request)
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     proxy
         .send(&request)
-        .expect(409, "outcome-unknown", "unknown");
+        .assert_problem(409, "outcome-unknown", "unknown");
 
     proxy.wait_log_text("the control also says");
     assert_eq!(api.executions_total(), 0);

@@ -49,10 +49,10 @@ fn matching_element_is_replayed() {
     let proxy = builder(&upstream, "1h", &format!("{SEARCH}probe.status = 201")).start();
     proxy
         .send(&payment())
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     for _ in 0..2 {
         let response = proxy.send(&payment());
-        assert_eq!(response.expect(201, "", "replayed").text(), FOUND);
+        assert_eq!(response.assert_replayed(201).text(), FOUND);
         assert_eq!(
             (response.header("Content-Type"), response.header("X-Total")),
             (Some("application/json"), None)
@@ -93,18 +93,18 @@ fn fetched_response_is_replayed_and_a_failed_fetch_holds_the_record() {
     .start();
     proxy
         .send(&payment())
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     proxy
         .send(&payment())
-        .expect(409, "outcome-unknown", "unknown");
+        .assert_problem(409, "outcome-unknown", "unknown");
     proxy.wait_log_text("probe.fetch: status 404");
     proxy
         .send(&payment())
-        .expect(409, "outcome-unknown", "unknown");
+        .assert_problem(409, "outcome-unknown", "unknown");
     let response = proxy.send(&payment());
     assert_eq!(
         (
-            &*response.expect(201, "", "replayed").text(),
+            &*response.assert_replayed(201).text(),
             response.header("ETag"),
             response.header("Location")
         ),
@@ -136,10 +136,10 @@ fn result_with_a_slash_is_not_fetched() {
     .start();
     proxy
         .send(&payment())
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     proxy
         .send(&payment())
-        .expect(409, "outcome-unknown", "unknown");
+        .assert_problem(409, "outcome-unknown", "unknown");
     proxy.wait_log_text("{result:/id} is not a single path segment");
     assert_eq!(
         (probe_count(&upstream), upstream.executions_total()),
@@ -157,8 +157,8 @@ fn quoted_key_in_a_complete_list_is_found() {
     let proxy = builder(&upstream, "0s", lines).start();
     proxy
         .send(&payment())
-        .expect(502, "outcome-unknown", "unknown");
-    proxy.send(&payment()).expect(200, "", "replayed");
+        .assert_problem(502, "outcome-unknown", "unknown");
+    proxy.send(&payment()).assert_replayed(200);
     assert_eq!(upstream.executions_total(), 1);
 }
 
@@ -171,13 +171,13 @@ fn empty_array_executes_only_after_settle() {
         let proxy = builder(&upstream, settle, SEARCH).start();
         proxy
             .send(&payment())
-            .expect(502, "outcome-unknown", "unknown");
+            .assert_problem(502, "outcome-unknown", "unknown");
         let retry = proxy.send(&payment());
         if executions == 1 {
-            retry.expect(201, "", "executed");
+            retry.assert_executed(201);
         } else {
             let seconds = retry
-                .expect(409, "outcome-unknown", "unknown")
+                .assert_problem(409, "outcome-unknown", "unknown")
                 .header("Retry-After")
                 .unwrap();
             assert!(
@@ -205,7 +205,7 @@ fn other_responses_hold_the_record_and_the_log_says_why() {
     .start();
     proxy
         .send(&payment())
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     for (status, body, reason) in [
         (200, r#"{"items": [{"order_id": "B-2"}]}"#, "0 of 1 results"),
         (
@@ -227,7 +227,7 @@ fn other_responses_hold_the_record_and_the_log_says_why() {
         assert!(
             !proxy
                 .send(&payment())
-                .expect(409, "outcome-unknown", "unknown")
+                .assert_problem(409, "outcome-unknown", "unknown")
                 .has_header("Retry-After")
         );
         proxy.wait_log(reason, |event| {
@@ -286,10 +286,10 @@ fn unusable_value_holds_the_record() {
             .key(&format!("k{index}"));
         proxy
             .send(&request)
-            .expect(502, "outcome-unknown", "unknown");
+            .assert_problem(502, "outcome-unknown", "unknown");
         proxy
             .send(&request)
-            .expect(409, "outcome-unknown", "unknown");
+            .assert_problem(409, "outcome-unknown", "unknown");
     }
     proxy.wait_log_text("{json:/kind} is missing");
     assert_eq!(
@@ -316,7 +316,7 @@ fn every_kind_of_placeholder_is_escaped() {
         .without("Content-Type")
         .header("Content-Type", "application/x-www-form-urlencoded");
     let problem = proxy.send(&request).json();
-    proxy.send(&request).expect(200, "", "replayed");
+    proxy.send(&request).assert_replayed(200);
     let record_id = problem["record_id"].as_str().unwrap();
     assert_eq!(
         upstream.last_request().target,
@@ -505,8 +505,8 @@ fn route_replaces_an_inherited_match() {
         .start();
     proxy
         .send(&payment())
-        .expect(502, "outcome-unknown", "unknown");
-    proxy.send(&payment()).expect(200, "", "replayed");
+        .assert_problem(502, "outcome-unknown", "unknown");
+    proxy.send(&payment()).assert_replayed(200);
 }
 
 #[test]

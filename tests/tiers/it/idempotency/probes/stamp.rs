@@ -71,8 +71,8 @@ fn only_the_stamp_is_added_and_the_record_shows_it() {
         let proxy = Proxy::builder(&upstream)
             .defaults(&format!("stamp = '{field}'"))
             .start();
-        proxy.send(&request).expect(201, "", "executed");
-        proxy.send(&request).expect(201, "", "replayed");
+        proxy.send(&request).assert_executed(201);
+        proxy.send(&request).assert_replayed(201);
         let (record, received) = (only_record(&proxy), upstream.last_request());
         let stamp = record["stamp"].as_str().unwrap();
         assert_eq!(
@@ -126,11 +126,11 @@ fn request_that_cannot_be_edited_is_forwarded_unchanged_and_never_probed_by_stam
         });
         proxy
             .send(&request)
-            .expect(502, "outcome-unknown", "unknown");
+            .assert_problem(502, "outcome-unknown", "unknown");
         assert_eq!(api.upstream.last_request().body.bytes, body.as_bytes());
         proxy
             .send(&request)
-            .expect(409, "outcome-unknown", "unknown");
+            .assert_problem(409, "outcome-unknown", "unknown");
     }
     proxy.wait_log_text("{stamp} is missing");
     assert_eq!((api.upstream.requests().len(), unstamped(&proxy)), (7, 7.0));
@@ -165,13 +165,13 @@ fn identical_operations_each_get_their_own_result() {
     for key in ["1", "2", "3"] {
         proxy
             .send(&transfer(key))
-            .expect(502, "outcome-unknown", "unknown");
+            .assert_problem(502, "outcome-unknown", "unknown");
     }
     for id in 1..=3 {
         assert_eq!(
             proxy
                 .send(&transfer(&id.to_string()))
-                .expect(200, "", "replayed")
+                .assert_replayed(200)
                 .json()["id"],
             id
         );
@@ -190,8 +190,8 @@ fn request_hash_is_resolved_by_its_stamp_and_then_kept_only_for_its_window() {
     api.lose_responses();
     proxy
         .send(&transfer("1"))
-        .expect(502, "outcome-unknown", "unknown");
-    proxy.send(&transfer("2")).expect(200, "", "replayed");
+        .assert_problem(502, "outcome-unknown", "unknown");
+    proxy.send(&transfer("2")).assert_replayed(200);
     let target = format!("/records/{}", only_record(&proxy)["id"].as_str().unwrap());
     assert_eq!(
         Req::get(&target)
@@ -215,22 +215,19 @@ fn every_attempt_has_the_same_stamp_even_after_a_crash() {
     api.lose_requests();
     proxy
         .send(&transfer("k"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     proxy.kill_9();
     proxy.restart();
     proxy
         .send(&transfer("k"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     api.lose_responses();
     proxy
         .send(&transfer("k"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     let stamp = only_record(&proxy)["stamp"].clone();
     assert_eq!(
-        proxy
-            .send(&transfer("k"))
-            .expect(200, "", "replayed")
-            .json()["reference"],
+        proxy.send(&transfer("k")).assert_replayed(200).json()["reference"],
         stamp
     );
     let posts = api
@@ -256,14 +253,14 @@ fn record_from_before_the_stamp_was_added_or_moved_is_held() {
         api.lose_responses();
         proxy
             .send(&transfer("k"))
-            .expect(502, "outcome-unknown", "unknown");
+            .assert_problem(502, "outcome-unknown", "unknown");
         let later = Proxy::builder(&api.upstream)
             .defaults(BY_STAMP)
             .defaults("probe.settle = '0s'\nprobe.verify = false");
         proxy.reload(&later).unwrap();
         proxy
             .send(&transfer("k"))
-            .expect(409, "outcome-unknown", "unknown");
+            .assert_problem(409, "outcome-unknown", "unknown");
         assert_eq!(
             (api.upstream.executions_total(), probe_count(&api.upstream)),
             (1, 0)
@@ -278,12 +275,12 @@ fn takeover_that_cannot_carry_the_stamp_removes_it_from_the_record() {
     let proxy = builder().defaults("stamp = 'json:/reference'").start();
     proxy
         .send(&transfer("k"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     assert!(only_record(&proxy)["stamp"].is_string());
     proxy.reload(&builder()).unwrap();
     proxy
         .send(&transfer("k"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     assert!(only_record(&proxy)["stamp"].is_null());
 }
 
@@ -299,15 +296,12 @@ fn refusal_by_a_unique_index_is_resolved_by_the_next_probe() {
     api.lose_responses();
     proxy
         .send(&transfer("k"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     api.hide_rows(true);
-    proxy.send(&transfer("k")).expect(400, "", "unknown");
+    proxy.send(&transfer("k")).assert_marked(400, "unknown");
     api.hide_rows(false);
     assert_eq!(
-        proxy
-            .send(&transfer("k"))
-            .expect(200, "", "replayed")
-            .json()["id"],
+        proxy.send(&transfer("k")).assert_replayed(200).json()["id"],
         1
     );
     assert_eq!(api.upstream.executions_total(), 1);

@@ -35,16 +35,13 @@ fn older_equal_operation_is_not_taken_for_this_one() {
     api.lose_requests();
     proxy
         .send(&transfer("k"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     api.lose_responses();
     proxy
         .send(&transfer("k"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     assert_eq!(
-        proxy
-            .send(&transfer("k"))
-            .expect(200, "", "replayed")
-            .json()["id"],
+        proxy.send(&transfer("k")).assert_replayed(200).json()["id"],
         2
     );
     assert_eq!(api.upstream.executions_total(), 1);
@@ -56,7 +53,7 @@ fn since_refers_to_the_first_attempt_after_takeovers() {
     api.lose_requests();
     proxy
         .send(&transfer("k"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     let first =
         humantime::parse_rfc3339(records(&proxy, &[])[0]["since"].as_str().unwrap()).unwrap();
     let since =
@@ -66,7 +63,7 @@ fn since_refers_to_the_first_attempt_after_takeovers() {
     for _ in 0..3 {
         proxy
             .send(&transfer("k"))
-            .expect(502, "outcome-unknown", "unknown");
+            .assert_problem(502, "outcome-unknown", "unknown");
     }
     let probes = api
         .upstream
@@ -86,11 +83,11 @@ fn upstream_with_another_clock_holds_the_record() {
     api.lose_responses();
     proxy
         .send(&transfer("k"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     api.state.lock().unwrap().skew = 600;
     proxy
         .send(&transfer("k"))
-        .expect(409, "outcome-unknown", "unknown");
+        .assert_problem(409, "outcome-unknown", "unknown");
     proxy.wait_log_text("s from this host's clock");
     assert_eq!(api.upstream.executions_total(), 1);
 }
@@ -118,11 +115,11 @@ fn action_is_confirmed_only_by_a_recent_change_of_its_object() {
         );
         proxy
             .send(&request)
-            .expect(502, "outcome-unknown", "unknown");
+            .assert_problem(502, "outcome-unknown", "unknown");
         assert_eq!(
             proxy
                 .send(&request)
-                .expect(status, problem, result)
+                .assert_summary(status, problem, result)
                 .has_header("ETag"),
             status == 200
         );

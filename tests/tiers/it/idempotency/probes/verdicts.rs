@@ -23,7 +23,7 @@ fn concurrent_retries_share_an_inconclusive_probe() {
     let proxy = with_probe(Proxy::builder(&upstream), "0s").start();
     proxy
         .send(&Req::pay("k1"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     let address = proxy.address().clone();
     let retries = in_background(move || parallel(8, |_| Req::pay("k1").send(&address)));
     latch.wait_for_waiters(1);
@@ -32,7 +32,7 @@ fn concurrent_retries_share_an_inconclusive_probe() {
     std::thread::sleep(Duration::from_millis(200));
     latch.open();
     for response in retries.join().unwrap() {
-        response.expect(409, "outcome-unknown", "unknown");
+        response.assert_problem(409, "outcome-unknown", "unknown");
     }
     assert_eq!(gauge.peak(), 1);
     println!("{} probes for 8 retries", probe_count(&upstream));
@@ -60,7 +60,7 @@ fn quoted_key_is_looked_up_with_and_without_its_quotes() {
         let proxy = with_probe(Proxy::builder(&upstream), "0s").start();
         proxy
             .send(&Req::pay("k1"))
-            .expect(502, "outcome-unknown", "unknown");
+            .assert_problem(502, "outcome-unknown", "unknown");
         assert_eq!(proxy.send(&Req::pay("k1")).idempotency_status(), status);
         assert_eq!(probe_count(&upstream), probes);
         assert_eq!(
@@ -86,10 +86,10 @@ fn probe_carries_the_csrf_token_of_the_retry() {
     let proxy = with_probe(Proxy::builder(&upstream), "0s").start();
     proxy
         .send(&Req::pay("k1").header("X-WP-Nonce", "old"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     proxy
         .send(&Req::pay("k1").header("X-WP-Nonce", "new"))
-        .expect(200, "", "replayed");
+        .assert_replayed(200);
     assert_eq!(upstream.executions_total(), 1);
 }
 
@@ -117,8 +117,8 @@ fn probe_carries_only_credentials_and_forwarding_headers() {
     let probe_for = |request: Req| {
         proxy
             .send(&request)
-            .expect(502, "outcome-unknown", "unknown");
-        proxy.send(&request).expect(200, "", "replayed");
+            .assert_problem(502, "outcome-unknown", "unknown");
+        proxy.send(&request).assert_replayed(200);
         upstream.last_request()
     };
     let forwarding = [
@@ -238,8 +238,8 @@ fn probe_carries_the_fingerprinted_headers_that_select_data() {
     });
     proxy
         .send(&request)
-        .expect(502, "outcome-unknown", "unknown");
-    proxy.send(&request).expect(200, "", "replayed");
+        .assert_problem(502, "outcome-unknown", "unknown");
+    proxy.send(&request).assert_replayed(200);
     assert_eq!(
         (probe_count(&upstream), upstream.executions_total()),
         (2, 1)
@@ -282,14 +282,16 @@ fn key_is_percent_encoded_in_probe_path() {
     ] {
         proxy
             .send(&Req::pay(key))
-            .expect(502, "outcome-unknown", "unknown");
-        proxy.send(&Req::pay(key)).expect(200, "", "replayed");
+            .assert_problem(502, "outcome-unknown", "unknown");
+        proxy.send(&Req::pay(key)).assert_replayed(200);
         assert_eq!(upstream.last_request().target, target);
         assert_eq!(upstream.executions(key), 1);
     }
     let query = Req::post("/query").auth("a").key("a&key=/b");
-    proxy.send(&query).expect(502, "outcome-unknown", "unknown");
-    proxy.send(&query).expect(200, "", "replayed");
+    proxy
+        .send(&query)
+        .assert_problem(502, "outcome-unknown", "unknown");
+    proxy.send(&query).assert_replayed(200);
     assert_eq!(
         upstream.last_request().target,
         "/payments?key=a%26key%3D%2Fb"
@@ -299,10 +301,10 @@ fn key_is_percent_encoded_in_probe_path() {
     for key in [".", "..", "INV/2026/0042", "../../internal/config", r"a\\b"] {
         proxy
             .send(&Req::pay(key))
-            .expect(502, "outcome-unknown", "unknown");
+            .assert_problem(502, "outcome-unknown", "unknown");
         proxy
             .send(&Req::pay(key))
-            .expect(409, "outcome-unknown", "unknown");
+            .assert_problem(409, "outcome-unknown", "unknown");
     }
     assert_eq!(upstream.requests().len(), before + 5);
 }
@@ -318,18 +320,18 @@ fn mismatch_or_changed_caller_does_not_probe() {
     let request = Req::post("/pay").key("k1").auth(&token("AAAA"));
     proxy
         .send(&request)
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     proxy
         .send(&request.clone().auth(&token("BBBB")))
-        .expect(409, "caller-changed", "mismatch");
+        .assert_problem(409, "caller-changed", "mismatch");
     proxy
         .send(&request.clone().body("{}"))
-        .expect(422, "key-reused", "mismatch");
+        .assert_problem(422, "key-reused", "mismatch");
     assert_eq!(probe_count(&upstream), 0);
-    proxy.send(&request).expect(200, "", "replayed");
+    proxy.send(&request).assert_replayed(200);
     proxy
         .send(&request.auth(&token("BBBB")))
-        .expect(409, "caller-changed", "mismatch");
+        .assert_problem(409, "caller-changed", "mismatch");
     assert_eq!((probe_count(&upstream), upstream.executions("k1")), (1, 1));
 }
 
@@ -346,11 +348,13 @@ fn probe_is_cancelled_after_shutdown_grace() {
         .start();
     proxy
         .send(&Req::pay("k1"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     let mut client = Req::pay("k1").begin(proxy.address());
     latch.wait_for_waiters(1);
     proxy.sigterm();
-    client.response().expect(409, "outcome-unknown", "unknown");
+    client
+        .response()
+        .assert_problem(409, "outcome-unknown", "unknown");
     assert_eq!(proxy.wait_exit(DEADLINE), 0);
     latch.open();
 }

@@ -24,7 +24,7 @@ fn lose_one(api: &Transfers, proxy: &Proxy) {
     api.lose_requests();
     proxy
         .send(&transfer("lost"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     api.recover();
 }
 
@@ -34,7 +34,7 @@ fn expect_held(proxy: &Proxy, reason: &str) {
     assert!(
         !proxy
             .send(&transfer("lost"))
-            .expect(409, "outcome-unknown", "unknown")
+            .assert_problem(409, "outcome-unknown", "unknown")
             .has_header("Retry-After")
     );
     proxy.wait_until(reason, || proxy.log_count(reason) > before);
@@ -44,13 +44,13 @@ fn expect_held(proxy: &Proxy, reason: &str) {
 fn probe_only_confirms_until_settle_is_set() {
     let api = Transfers::start();
     let proxy = builder(&api, "").start();
-    proxy.send(&transfer("first")).expect(201, "", "executed");
+    proxy.send(&transfer("first")).assert_executed(201);
     wait_for_checks(&proxy, "executed", 1);
     lose_one(&api, &proxy);
     expect_held(&proxy, "probe.settle is not set");
     // The earlier check still counts.
     proxy.reload(&builder(&api, SETTLE)).unwrap();
-    proxy.send(&transfer("lost")).expect(201, "", "executed");
+    proxy.send(&transfer("lost")).assert_executed(201);
     assert_eq!(api.upstream.executions("lost"), 1);
 }
 
@@ -63,19 +63,19 @@ fn recovery_waits_for_a_check_after_a_restart_or_a_change_of_the_probe() {
             .defaults(lines)
     };
     let mut proxy = stored("").start();
-    proxy.send(&transfer("first")).expect(201, "", "executed");
+    proxy.send(&transfer("first")).assert_executed(201);
     wait_for_checks(&proxy, "executed", 1);
     lose_one(&api, &proxy);
     proxy.kill_9();
     proxy.restart();
     expect_held(&proxy, "no check of this probe has found");
-    proxy.send(&transfer("second")).expect(201, "", "executed");
+    proxy.send(&transfer("second")).assert_executed(201);
     wait_for_checks(&proxy, "executed", 1);
     proxy.reload(&stored("probe.executed = ['2xx']")).unwrap();
     expect_held(&proxy, "no check of this probe has found");
-    proxy.send(&transfer("third")).expect(201, "", "executed");
+    proxy.send(&transfer("third")).assert_executed(201);
     wait_for_checks(&proxy, "executed", 2);
-    proxy.send(&transfer("lost")).expect(201, "", "executed");
+    proxy.send(&transfer("lost")).assert_executed(201);
     assert_eq!(api.upstream.executions("lost"), 1);
 }
 
@@ -84,13 +84,13 @@ fn missed_check_is_reported_and_outlasts_reloads() {
     let api = Transfers::start();
     let proxy = builder(&api, SETTLE).start();
     api.hide_rows(true);
-    proxy.send(&transfer("first")).expect(201, "", "executed");
+    proxy.send(&transfer("first")).assert_executed(201);
     wait_for_checks(&proxy, "not_executed", 1);
     let warning = proxy.wait_log("the miss", |event| {
         event.to_string().contains("probe missed an operation")
     });
     assert_eq!(warning["level"], "WARN");
-    proxy.send(&transfer("first")).expect(201, "", "replayed");
+    proxy.send(&transfer("first")).assert_replayed(201);
     lose_one(&api, &proxy);
     for lines in ["probe.status = 201", ""] {
         proxy
@@ -108,12 +108,12 @@ fn only_a_first_success_is_checked() {
     // A request that brings its own reference gets no stamp, and so no check of its release.
     proxy
         .send(&transfer("released").body(r#"{"amount": 0, "reference": "own"}"#))
-        .expect(201, "", "released");
+        .assert_released(201);
     for status in [202, 303, 400, 500, 200] {
         api.state.lock().unwrap().status = Some(status);
         proxy
             .send(&transfer(&status.to_string()))
-            .expect(status, "", "executed");
+            .assert_executed(status);
     }
     wait_for_checks(&proxy, "executed", 1);
     let last = api.state.lock().unwrap().rows[5]["reference"]
@@ -140,9 +140,9 @@ fn without_verify_there_are_no_checks_and_no_waiting() {
     let proxy = builder(&api, SETTLE)
         .defaults("probe.verify = false")
         .start();
-    proxy.send(&transfer("first")).expect(201, "", "executed");
+    proxy.send(&transfer("first")).assert_executed(201);
     lose_one(&api, &proxy);
-    proxy.send(&transfer("lost")).expect(201, "", "executed");
+    proxy.send(&transfer("lost")).assert_executed(201);
     assert_eq!(
         (probe_count(&api.upstream), api.upstream.executions_total()),
         (1, 2)
@@ -161,12 +161,12 @@ fn running_check_takes_nothing_from_other_requests() {
     let proxy = builder
         .defaults("max_executions = 1\nunknown = 'probe'\nprobe.path = '/payments/{key}'")
         .start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     latch.wait_for_waiters(1);
-    proxy.send(&Req::pay("k2")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k2")).assert_executed(201);
     latch.open();
     proxy.wait_log_text("check of the probe was inconclusive");
-    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("k1")).assert_replayed(201);
 }
 
 #[test]
@@ -187,10 +187,10 @@ fn success_whose_body_is_not_stored_is_checked() {
     ));
     let lines = "max_response_body = '1KiB'\nunknown = 'probe'\nprobe.path = '/payments/{key}'";
     let proxy = Proxy::builder(&upstream).defaults(lines).start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     wait_for_checks(&proxy, "executed", 1);
     proxy
         .send(&Req::pay("k1"))
-        .expect(409, "response-not-stored", "executed");
+        .assert_problem(409, "response-not-stored", "executed");
     assert_eq!(upstream.executions_total(), 1);
 }

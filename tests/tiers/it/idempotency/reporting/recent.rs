@@ -197,7 +197,7 @@ fn only_requests_with_a_key_or_refused_for_none_count_at_any_log_level() {
     assert_eq!(proxy.reload_command(&quiet.toml(), &[]).code, 0);
 
     for path in ["/hook", "/off", "/other"] {
-        proxy.send(&Req::post(path).auth("a")).expect(201, "", "");
+        proxy.send(&Req::post(path).auth("a")).assert_unmarked(201);
     }
     assert_eq!(proxy.send(&Req::new("TRACE", "/pay")).status, 405);
     assert_starts_with(&proxy, "In the last 15 minutes, no request had a key.\n\n");

@@ -60,7 +60,7 @@ fn condition_is_a_problem_until_it_is_moved() {
     let proxy = released.start();
 
     for _ in 0..3 {
-        proxy.send(&transfer("k")).expect(200, "", "released");
+        proxy.send(&transfer("k")).assert_released(200);
     }
     wait_until_found(&proxy, 1);
     proxy.wait_log_text("probe found an operation whose response released its key");
@@ -88,7 +88,7 @@ fn each_status_is_checked_and_no_other_check_is_displaced() {
 
     for (status, count) in [(409, 1), (429, 2)] {
         set_status(&api, status);
-        proxy.send(&transfer("k")).expect(status, "", "released");
+        proxy.send(&transfer("k")).assert_released(status);
         wait_until_found(&proxy, count);
     }
 
@@ -102,7 +102,7 @@ fn each_status_is_checked_and_no_other_check_is_displaced() {
     );
 
     set_status(&api, 201);
-    proxy.send(&transfer("k")).expect(201, "", "executed");
+    proxy.send(&transfer("k")).assert_executed(201);
     wait_for_checks(&proxy, "executed", 1);
     assert_eq!(api.upstream.executions("k"), 3);
 }
@@ -116,13 +116,13 @@ fn flood_of_refused_requests_costs_one_probe_and_is_no_miss() {
 
     for number in 0..20 {
         let request = transfer(&format!("stranger-{number}"));
-        proxy.send(&request).expect(401, "", "released");
+        proxy.send(&request).assert_released(401);
     }
     api.upstream.wait_requests(21);
 
     set_status(&api, 201);
     api.hide_rows(false);
-    proxy.send(&transfer("k")).expect(201, "", "executed");
+    proxy.send(&transfer("k")).assert_executed(201);
     wait_for_checks(&proxy, "executed", 1);
 
     assert_eq!(
@@ -152,7 +152,7 @@ fn login_page_proves_nothing_and_fails_no_control() {
         .defaults("stamp = 'json:/reference'\nunknown = 'probe'\nprobe.path = '/t/{stamp}'")
         .start();
 
-    proxy.send(&transfer("k")).expect(401, "", "released");
+    proxy.send(&transfer("k")).assert_released(401);
     upstream.wait_requests(3);
     // The proxy closes the connection when it has read the control's response.
     upstream.wait_closed(upstream.last_request().connection);
@@ -176,11 +176,11 @@ fn only_a_stamped_first_attempt_is_checked() {
     let unstamped = transfer("unstamped").body(r#"{"reference": "own"}"#);
     let post = |path: &str| Req::post(path).auth("a").key(path).body(r#"{"amount": 1}"#);
     for request in [unstamped, post("/unverified"), post("/by-time")] {
-        proxy.send(&request).expect(409, "", "released");
+        proxy.send(&request).assert_released(409);
     }
 
     // This check would not be due if the unstamped request had started one.
-    proxy.send(&transfer("k")).expect(409, "", "released");
+    proxy.send(&transfer("k")).assert_released(409);
     wait_until_found(&proxy, 1);
     assert_eq!(probe_count(&api.upstream), 2);
     assert_eq!(api.upstream.executions_total(), 4);

@@ -104,7 +104,7 @@ fn unknown_outcomes_are_counted_and_pass_the_check() {
     for key in ["k1", "k2"] {
         proxy
             .send(&Req::pay(key))
-            .expect(502, "outcome-unknown", "unknown");
+            .assert_problem(502, "outcome-unknown", "unknown");
     }
 
     let text = report::report(&proxy, &["--check"]);
@@ -119,15 +119,15 @@ fn server_errors_and_their_replays_are_a_note_that_passes_the_check() {
     }));
     let proxy = Proxy::builder(&upstream).start();
     let post = |path| Req::post(path).auth("a").key(path);
-    proxy.send(&post("/402")).expect(402, "", "executed");
-    proxy.send(&post("/402")).expect(402, "", "replayed");
+    proxy.send(&post("/402")).assert_executed(402);
+    proxy.send(&post("/402")).assert_replayed(402);
     assert_eq!(report::fetch(&proxy)["notes"], json!([]));
 
-    proxy.send(&post("/500")).expect(500, "", "executed");
+    proxy.send(&post("/500")).assert_executed(500);
     assert_eq!(kinds(&report::fetch(&proxy)["notes"]), ["server-errors"]);
 
     for _ in 0..2 {
-        proxy.send(&post("/500")).expect(500, "", "replayed");
+        proxy.send(&post("/500")).assert_replayed(500);
     }
 
     let requests = &route(&proxy, "_defaults")["requests"];
@@ -159,7 +159,7 @@ fn server_error_that_arrives_after_the_timeout_is_counted() {
         .start();
     proxy
         .send(&Req::pay("k"))
-        .expect(504, "outcome-unknown", "in-progress");
+        .assert_problem(504, "outcome-unknown", "in-progress");
 
     latch.open();
 
@@ -179,10 +179,10 @@ fn retry_without_a_stored_response_counts_as_rejected() {
         .defaults("max_response_body = '1KiB'")
         .start();
 
-    proxy.send(&Req::pay("k")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k")).assert_executed(201);
     proxy
         .send(&Req::pay("k"))
-        .expect(409, "response-not-stored", "executed");
+        .assert_problem(409, "response-not-stored", "executed");
 
     let requests = &route(&proxy, "_defaults")["requests"];
     assert_eq!(requests["executed"], 1);
@@ -302,7 +302,7 @@ fn unreachable_api_is_a_note_until_it_is_reached() {
     assert!(text.contains("note: the API was unreachable"), "{text}");
 
     upstream.restart();
-    proxy.send(&Req::pay("k")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k")).assert_executed(201);
     assert_eq!(report::fetch(&proxy)["notes"], json!([]));
 }
 
@@ -321,7 +321,7 @@ fn shadow_duplicates_are_a_problem_until_the_route_enforces() {
         .reload(&Proxy::builder(&upstream).route(&PAY.replace("shadow", "enforce")))
         .unwrap();
     // The record ID is another one now, but the credential is not.
-    proxy.send(&Req::pay("k")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k")).assert_executed(201);
     proxy.expect_no_problem();
     assert_eq!(upstream.executions("k"), 3);
 }
@@ -444,7 +444,7 @@ fn unparsable_requests_are_counted_logged_and_noted() {
 fn after_a_check(proxy: &Proxy, key: &str) -> Value {
     let checks = || Scrape::fetch(proxy).sum("oncegate_probe_checks_total");
     let before = checks();
-    proxy.send(&transfer(key)).expect(201, "", "executed");
+    proxy.send(&transfer(key)).assert_executed(201);
     proxy.wait_until("the probe is checked", || checks() > before);
     route(proxy, "_defaults")
 }

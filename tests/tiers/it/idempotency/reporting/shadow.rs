@@ -181,7 +181,7 @@ fn shadow_only_config_is_ready_without_a_store() {
         .store(&url)
         .start();
     assert_eq!(proxy.admin_get("/readyz").status, 200);
-    proxy.send(&Req::pay("k1")).expect(201, "", "");
+    proxy.send(&Req::pay("k1")).assert_unmarked(201);
     let config = std::fs::read_to_string(proxy.config.file()).unwrap();
     std::fs::write(
         proxy.config.file(),
@@ -206,8 +206,8 @@ fn enforce_mode_ignores_shadow_records() {
     .unwrap();
     proxy.sighup();
     proxy.wait_event("reloaded");
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
-    proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
+    proxy.send(&Req::pay("k1")).assert_replayed(201);
     assert_eq!(upstream.executions("k1"), 2);
 }
 

@@ -88,7 +88,7 @@ fn ignored_key_is_counted_and_warned_about_once_per_method() {
     for method in ["PUT", "PUT", "PUT", "DELETE", "INVENTED1", "INVENTED2"] {
         proxy
             .send(&Req::new(method, "/x").auth("a").key("k"))
-            .expect(201, "", "");
+            .assert_unmarked(201);
     }
     for request in [
         Req::new("PUT", "/x"),
@@ -126,6 +126,6 @@ fn key_on_an_unmatched_path_is_reported_if_the_defaults_are_off() {
     let proxy = builder
         .route("name = 'pay'\npath = '/v1/pay'\nmode = 'enforce'")
         .start();
-    proxy.send(&Req::pay("k")).expect(201, "", "");
+    proxy.send(&Req::pay("k")).assert_unmarked(201);
     proxy.wait_log_text("because it matches no route");
 }

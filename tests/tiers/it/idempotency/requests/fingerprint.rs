@@ -34,7 +34,7 @@ fn assert_fingerprints(
     let proxy = start_proxy(&upstream, fingerprint);
     proxy
         .send(&post_body(content_type, "k", first))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     for body in same {
         let response = proxy.send(&post_body(content_type, "k", body));
         assert_eq!(
@@ -189,14 +189,14 @@ fn default_compares_json_raw_on_a_route_with_request_hash() {
     let proxy = Proxy::builder(&upstream).route(REQUEST_HASH_ROUTE).start();
     let call = |body: &str| Req::post("/pay").auth("a").body(body);
 
-    proxy.send(&call(PAYMENT)).expect(201, "", "executed");
-    proxy.send(&call(REORDERED)).expect(201, "", "executed");
+    proxy.send(&call(PAYMENT)).assert_executed(201);
+    proxy.send(&call(REORDERED)).assert_executed(201);
 
     let keyed = |body| call(body).key("k");
-    proxy.send(&keyed(PAYMENT)).expect(201, "", "executed");
+    proxy.send(&keyed(PAYMENT)).assert_executed(201);
     proxy
         .send(&keyed(REORDERED))
-        .expect(422, "key-reused", "mismatch");
+        .assert_problem(422, "key-reused", "mismatch");
 
     assert_eq!(upstream.executions_total(), 3);
 }
@@ -225,13 +225,13 @@ fn multipart_boundary_is_ignored_except_in_raw_mode() {
     ] {
         let upstream = Upstream::payments();
         let proxy = start_proxy(&upstream, fingerprint);
-        proxy.send(&request("one", "1")).expect(201, "", "executed");
+        proxy.send(&request("one", "1")).assert_executed(201);
         proxy
             .send(&request("another-boundary", "1"))
-            .expect(status, problem, label);
+            .assert_summary(status, problem, label);
         proxy
             .send(&request("one", "2"))
-            .expect(422, "key-reused", "mismatch");
+            .assert_problem(422, "key-reused", "mismatch");
         assert_eq!(upstream.executions("k"), 1);
     }
 }
@@ -253,11 +253,9 @@ fn boundary_of_a_hand_written_client_is_ignored() {
             ))
             .start();
 
-        proxy
-            .send(&upload("*****1*****"))
-            .expect(201, "", "executed");
+        proxy.send(&upload("*****1*****")).assert_executed(201);
         for boundary in ["*****2*****", &"7".repeat(77), &"8".repeat(256)] {
-            proxy.send(&upload(boundary)).expect(201, "", "replayed");
+            proxy.send(&upload(boundary)).assert_replayed(201);
         }
         assert_eq!(upstream.executions_total(), 1);
     }
@@ -274,10 +272,10 @@ fn body_none_ignores_only_the_body() {
     );
     let upstream = Upstream::payments();
     let proxy = start_proxy(&upstream, r#"{ body = "none" }"#);
-    proxy.send(&Req::pay("k")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k")).assert_executed(201);
     proxy
         .send(&Req::post("/pay?x").auth("a").key("k"))
-        .expect(422, "key-reused", "mismatch");
+        .assert_problem(422, "key-reused", "mismatch");
 }
 
 #[test]
@@ -289,21 +287,21 @@ fn all_values_of_listed_headers_are_compared() {
             .header("If-Match", "\"1\"")
             .header("X-Tenant", "t")
     };
-    proxy.send(&request()).expect(201, "", "executed");
-    proxy.send(&request()).expect(201, "", "replayed");
+    proxy.send(&request()).assert_executed(201);
+    proxy.send(&request()).assert_replayed(201);
     proxy
         .send(&request().header("X-Tenant", "u"))
-        .expect(422, "key-reused", "mismatch");
+        .assert_problem(422, "key-reused", "mismatch");
     proxy
         .send(&Req::pay("k").header("If-Match", "\"1\""))
-        .expect(422, "key-reused", "mismatch");
+        .assert_problem(422, "key-reused", "mismatch");
     proxy
         .send(
             &Req::pay("k")
                 .header("If-Match", "\"2\"")
                 .header("X-Tenant", "t"),
         )
-        .expect(422, "key-reused", "mismatch");
+        .assert_problem(422, "key-reused", "mismatch");
 }
 
 #[test]
@@ -312,10 +310,10 @@ fn moving_a_byte_from_body_to_path_is_a_mismatch() {
     let proxy = Proxy::builder(&upstream).start();
     proxy
         .send(&Req::post("/pay").auth("a").key("k").body("xbody"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     proxy
         .send(&Req::post("/payx").auth("a").key("k").body("body"))
-        .expect(422, "key-reused", "mismatch");
+        .assert_problem(422, "key-reused", "mismatch");
 }
 
 #[test]
@@ -357,7 +355,7 @@ fn boundary_of_a_large_upload_is_ignored() {
                 "k",
                 &body,
             ))
-            .expect(201, "", status);
+            .assert_marked(201, status);
     }
     assert_eq!(upstream.executions("k"), 1);
 }
@@ -408,13 +406,13 @@ fn request_hash_refuses_a_body_that_cannot_be_normalized() {
         for refused in invalid.iter().map(|body| request(body)).chain([compressed]) {
             proxy
                 .send(&refused)
-                .expect(400, "key-invalid", "not-executed");
+                .assert_problem(400, "key-invalid", "not-executed");
         }
         assert_eq!(upstream.executions_total(), 0, "{format}");
         // A key from the client does not depend on the body.
         for accepted in [request(valid), request(""), request(&invalid[0]).key("k")] {
-            proxy.send(&accepted).expect(201, "", "executed");
-            proxy.send(&accepted).expect(201, "", "replayed");
+            proxy.send(&accepted).assert_executed(201);
+            proxy.send(&accepted).assert_replayed(201);
         }
         assert_eq!(upstream.executions_total(), 3, "{format}");
     }
@@ -431,15 +429,15 @@ fn operations_that_differ_only_in_a_selecting_header_each_execute() {
     for name in ["Next-Action", "SOAPAction", "X-Amz-Target"] {
         let call = |operation| Req::post("/pay").auth("a").header(name, operation);
 
-        proxy.send(&call("pay")).expect(201, "", "executed");
-        proxy.send(&call("refund")).expect(201, "", "executed");
-        proxy.send(&call("pay")).expect(201, "", "replayed");
+        proxy.send(&call("pay")).assert_executed(201);
+        proxy.send(&call("refund")).assert_executed(201);
+        proxy.send(&call("pay")).assert_replayed(201);
 
         let keyed = |operation| call(operation).key(name);
-        proxy.send(&keyed("pay")).expect(201, "", "executed");
+        proxy.send(&keyed("pay")).assert_executed(201);
         proxy
             .send(&keyed("refund"))
-            .expect(422, "key-reused", "mismatch");
+            .assert_problem(422, "key-reused", "mismatch");
     }
 
     assert_eq!(upstream.executions_total(), 9);
@@ -461,8 +459,10 @@ fn probe_can_use_a_selecting_header_that_is_not_listed() {
         .start();
 
     let call = Req::pay("k").header("Next-Action", "refund");
-    proxy.send(&call).expect(502, "outcome-unknown", "unknown");
-    proxy.send(&call).expect(200, "", "replayed");
+    proxy
+        .send(&call)
+        .assert_problem(502, "outcome-unknown", "unknown");
+    proxy.send(&call).assert_replayed(200);
 
     assert_eq!(upstream.executions("k"), 1);
 }

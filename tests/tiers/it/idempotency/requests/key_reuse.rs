@@ -6,7 +6,7 @@ use crate::support::{client::Req, proxy::Proxy, upstream::Upstream};
 fn differences_outside_the_fingerprint_still_replay() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     let same = [
         Req::pay("k1").header("User-Agent", "other"),
         Req::pay("k1").header(
@@ -26,7 +26,7 @@ fn differences_outside_the_fingerprint_still_replay() {
             .host("ignored.test"),
     ];
     for request in same {
-        proxy.send(&request).expect(201, "", "replayed");
+        proxy.send(&request).assert_replayed(201);
     }
     assert_eq!(upstream.executions("k1"), 1);
 }
@@ -37,10 +37,10 @@ fn mismatch_status_is_configurable() {
     let proxy = Proxy::builder(&upstream)
         .defaults("mismatch_status = 409")
         .start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     proxy
         .send(&Req::pay("k1").body("{}"))
-        .expect(409, "key-reused", "mismatch");
+        .assert_problem(409, "key-reused", "mismatch");
 }
 
 #[test]
@@ -49,7 +49,7 @@ fn mismatch_does_not_reveal_the_original_request_or_response() {
     let proxy = Proxy::builder(&upstream).start();
     proxy
         .send(&Req::pay("k1").body("canary-of-the-first"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     let response = proxy.send(&Req::pay("k1").body("{}"));
     assert!(!response.text().contains("canary"), "{response:?}");
     assert!(!response.text().contains("paid"), "{response:?}");

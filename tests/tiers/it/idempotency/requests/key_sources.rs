@@ -103,13 +103,13 @@ fn every_source_executes_once() {
     let upstream = Upstream::payments();
     let proxy = builder(&upstream).start();
     for request in keyed_requests() {
-        proxy.send(&request).expect(201, "", "executed");
-        proxy.send(&request).expect(201, "", "replayed");
+        proxy.send(&request).assert_executed(201);
+        proxy.send(&request).assert_replayed(201);
     }
-    proxy.send(&multipart("two")).expect(201, "", "replayed");
+    proxy.send(&multipart("two")).assert_replayed(201);
     proxy
         .send(&json(r#"{"id":"k","amount":2}"#))
-        .expect(422, "key-reused", "mismatch");
+        .assert_problem(422, "key-reused", "mismatch");
     assert_eq!(upstream.executions_total(), keyed_requests().len());
 }
 
@@ -118,19 +118,13 @@ fn first_source_present_wins() {
     let upstream = Upstream::payments();
     let proxy = builder(&upstream).start();
     let request = json(r#"{"id":"k"}"#);
-    proxy
-        .send(&request.clone().key("1"))
-        .expect(201, "", "executed");
-    proxy.send(&request).expect(201, "", "executed");
-    proxy
-        .send(&request.clone().key("k"))
-        .expect(201, "", "replayed");
+    proxy.send(&request.clone().key("1")).assert_executed(201);
+    proxy.send(&request).assert_executed(201);
+    proxy.send(&request.clone().key("k")).assert_replayed(201);
     proxy
         .send(&request.key(""))
-        .expect(400, "key-invalid", "not-executed");
-    proxy
-        .send(&json("malformed").key("2"))
-        .expect(201, "", "executed");
+        .assert_problem(400, "key-invalid", "not-executed");
+    proxy.send(&json("malformed").key("2")).assert_executed(201);
     assert_eq!(upstream.executions_total(), 3);
 }
 
@@ -139,7 +133,9 @@ fn unusable_key_is_never_forwarded() {
     let upstream = Upstream::payments();
     let proxy = builder(&upstream).start();
     for (request, status, problem) in rejected_requests() {
-        proxy.send(&request).expect(status, problem, "not-executed");
+        proxy
+            .send(&request)
+            .assert_summary(status, problem, "not-executed");
     }
     assert_eq!(upstream.requests().len(), 0);
 }
@@ -157,7 +153,7 @@ fn body_without_a_key_is_forwarded_unless_one_is_required() {
     ] {
         let request = post(content_type, body).without("authorization");
         for request in [request.clone(), request.chunked()] {
-            proxy.send(&request).expect(201, "", "");
+            proxy.send(&request).assert_unmarked(201);
             assert_eq!(upstream.last_request().body.bytes, body.as_bytes());
         }
     }
@@ -165,7 +161,7 @@ fn body_without_a_key_is_forwarded_unless_one_is_required() {
         let response = proxy.send(&Req::post(path).auth("a"));
         assert!(
             response
-                .expect(400, "key-missing", "not-executed")
+                .assert_problem(400, "key-missing", "not-executed")
                 .text()
                 .contains("JSON member /id")
         );
@@ -225,15 +221,17 @@ fn probe_uses_a_key_from_the_body_but_never_a_request_hash() {
         .route(&format!("name = 'pay'\npath = '/pay'\n{WITH_HASH}"))
         .start();
     let keyed = json(r#"{"id":"é 1"}"#);
-    proxy.send(&keyed).expect(502, "outcome-unknown", "unknown");
-    proxy.send(&keyed).expect(200, "", "replayed");
+    proxy
+        .send(&keyed)
+        .assert_problem(502, "outcome-unknown", "unknown");
+    proxy.send(&keyed).assert_replayed(200);
     assert_eq!(upstream.last_request().target, "/payments/%C3%A9%201");
     proxy
         .send(&json("{}"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     proxy
         .send(&json("{}"))
-        .expect(409, "outcome-unknown", "unknown");
+        .assert_problem(409, "outcome-unknown", "unknown");
     assert_eq!(
         (upstream.executions_total(), probe_count(&upstream)),
         (2, 1)
@@ -290,28 +288,20 @@ fn request_hash_is_not_replayed_to_other_cookies() {
     };
 
     let (upstream, proxy) = start("");
-    proxy
-        .send(&request("session=alice"))
-        .expect(201, "", "executed");
+    proxy.send(&request("session=alice")).assert_executed(201);
     for other in [request("session=bob"), request("").without("Cookie")] {
         assert!(
             proxy
                 .send(&other)
-                .expect(409, "caller-changed", "mismatch")
+                .assert_problem(409, "caller-changed", "mismatch")
                 .text()
                 .contains("cookies")
         );
     }
-    proxy
-        .send(&request("session=alice"))
-        .expect(201, "", "replayed");
+    proxy.send(&request("session=alice")).assert_replayed(201);
     // A key from the client identifies the operation by itself.
-    proxy
-        .send(&request("seen=1").key("k"))
-        .expect(201, "", "executed");
-    proxy
-        .send(&request("seen=2").key("k"))
-        .expect(201, "", "replayed");
+    proxy.send(&request("seen=1").key("k")).assert_executed(201);
+    proxy.send(&request("seen=2").key("k")).assert_replayed(201);
     assert_eq!(upstream.executions_total(), 2);
 
     for scope in ["'cookie:session'", "'trusted-header:X-User'"] {
@@ -323,7 +313,7 @@ fn request_hash_is_not_replayed_to_other_cookies() {
         ] {
             proxy
                 .send(&request(&format!("session={user}; seen={seen}")).header("X-User", user))
-                .expect(201, "", status);
+                .assert_marked(201, status);
         }
         assert_eq!(upstream.executions_total(), 2);
     }

@@ -17,22 +17,18 @@ fn keys_ignore_quoting_and_are_case_sensitive() {
     let proxy = Proxy::builder(&upstream).start();
     proxy
         .send(&with_key_headers(&["\"k1\""]))
-        .expect(201, "", "executed");
-    proxy
-        .send(&with_key_headers(&["k1"]))
-        .expect(201, "", "replayed");
+        .assert_executed(201);
+    proxy.send(&with_key_headers(&["k1"])).assert_replayed(201);
     proxy
         .send(&with_key_headers(&["  \"k1\"  "]))
-        .expect(201, "", "replayed");
-    proxy
-        .send(&with_key_headers(&["K1"]))
-        .expect(201, "", "executed");
+        .assert_replayed(201);
+    proxy.send(&with_key_headers(&["K1"])).assert_executed(201);
     proxy
         .send(&with_key_headers(&[r#""a\"b\\c""#]))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     proxy
         .send(&with_key_headers(&[r#""a\"b\\c""#]))
-        .expect(201, "", "replayed");
+        .assert_replayed(201);
     assert_eq!(upstream.executions_total(), 3);
 }
 
@@ -42,7 +38,7 @@ fn key_is_forwarded_unchanged() {
     let proxy = Proxy::builder(&upstream).start();
     proxy
         .send(&with_key_headers(&[r#""a\"b c""#]))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     assert_eq!(
         upstream.last_request().headers("idempotency-key"),
         [r#""a\"b c""#]
@@ -137,13 +133,13 @@ fn missing_required_key_is_rejected() {
         .route("name = \"pay\"\npath = \"/pay\"\nmethods = [\"POST\"]\nkey = { required = true }")
         .start();
     let response = proxy.send(&Req::post("/pay").auth("a"));
-    response.expect(400, "key-missing", "not-executed");
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    response.assert_problem(400, "key-missing", "not-executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     // Other paths and methods need no key.
     proxy
         .send(&Req::post("/other").auth("a"))
-        .expect(201, "", "");
-    proxy.send(&Req::get("/pay").auth("a")).expect(201, "", "");
+        .assert_unmarked(201);
+    proxy.send(&Req::get("/pay").auth("a")).assert_unmarked(201);
     assert_eq!(upstream.executions_total(), 3);
 }
 
@@ -184,7 +180,7 @@ fn equivalent_paths_cannot_bypass_required_key() {
     // Normalization only affects routing. The target is forwarded unchanged.
     proxy
         .send(&Req::post("//api/./p%61y;v=1").auth("a").key("k"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     assert_eq!(upstream.last_request().target, "//api/./p%61y;v=1");
 }
 
@@ -193,13 +189,15 @@ fn paths_are_case_sensitive_unless_ignore_case() {
     let upstream = Upstream::payments();
     let route = "name = \"pay\"\npath = \"/pay\"\nkey = { required = true }";
     let proxy = Proxy::builder(&upstream).route(route).start();
-    proxy.send(&Req::post("/PAY").auth("a")).expect(201, "", "");
+    proxy
+        .send(&Req::post("/PAY").auth("a"))
+        .assert_unmarked(201);
     let proxy = Proxy::builder(&upstream)
         .route(&format!("{route}\nignore_case = true"))
         .start();
     proxy
         .send(&Req::post("/PAY").auth("a"))
-        .expect(400, "key-missing", "not-executed");
+        .assert_problem(400, "key-missing", "not-executed");
 }
 
 #[test]
@@ -252,7 +250,7 @@ fn method_override_across_routes_is_rejected() {
     let proxy = Proxy::builder(&upstream).route(both).start();
     proxy
         .send(&Req::pay("k1").header("X-HTTP-Method-Override", "PATCH"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
 }
 
 #[test]
@@ -264,7 +262,7 @@ fn method_case_cannot_bypass_required_key() {
     for method in ["post", "Patch"] {
         proxy
             .send(&Req::new(method, "/pay").auth("a"))
-            .expect(400, "key-missing", "not-executed");
+            .assert_problem(400, "key-missing", "not-executed");
     }
     assert_eq!(upstream.requests().len(), 0);
 }
@@ -276,7 +274,9 @@ fn request_without_host_is_routed_by_upstream_host() {
     let proxy = Proxy::builder(&upstream).route(route).start();
     for head in ["POST /pay HTTP/1.1\r\nHost:\r\n", "POST /pay HTTP/1.0\r\n"] {
         let mut client = proxy.send_raw(format!("{head}Content-Length: 0\r\n\r\n"));
-        client.response().expect(400, "key-missing", "not-executed");
+        client
+            .response()
+            .assert_problem(400, "key-missing", "not-executed");
     }
     assert_eq!(upstream.requests().len(), 0);
 }
@@ -308,7 +308,7 @@ fn connection_header_listing_key_or_credentials_is_rejected() {
         .header("Connection", "Idempotency-Key");
     proxy
         .send(&two_lines)
-        .expect(400, "request-invalid", "not-executed");
+        .assert_problem(400, "request-invalid", "not-executed");
     assert_eq!(upstream.requests().len(), 0);
 }
 
@@ -319,11 +319,11 @@ fn key_header_is_configurable() {
         .defaults("key = { header = \"X-Request-Key\" }")
         .start();
     let request = Req::post("/pay").auth("a").header("x-request-key", "k1");
-    proxy.send(&request).expect(201, "", "executed");
-    proxy.send(&request).expect(201, "", "replayed");
+    proxy.send(&request).assert_executed(201);
+    proxy.send(&request).assert_replayed(201);
     // `Idempotency-Key` is then an ordinary header.
-    proxy.send(&Req::pay("k9")).expect(201, "", "");
-    proxy.send(&Req::pay("k9")).expect(201, "", "");
+    proxy.send(&Req::pay("k9")).assert_unmarked(201);
+    proxy.send(&Req::pay("k9")).assert_unmarked(201);
     assert_eq!(upstream.executions("k9"), 2);
 }
 
@@ -335,10 +335,10 @@ fn key_length_and_pattern_are_enforced() {
         .start();
     proxy
         .send(&with_key_headers(&["\"00ff\""]))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     proxy
         .send(&with_key_headers(&["12345678"]))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     for key in ["123456789", "xyz", "00ffx", "x00ff", "00FF"] {
         let response = proxy.send(&with_key_headers(&[key]));
         assert_eq!(

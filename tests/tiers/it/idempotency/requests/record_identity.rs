@@ -27,7 +27,7 @@ fn record_id_from_a_client_never_reaches_the_upstream() {
             .header("idempotency_record-ID", "forged")
     };
     for request in [Req::pay("k1"), Req::pay("k2").header("Connection", HEADER)] {
-        proxy.send(&forge(request)).expect(201, "", "executed");
+        proxy.send(&forge(request)).assert_executed(201);
         let sent = upstream.last_request().headers(HEADER).concat();
         assert_eq!(records(&proxy, &["--search", &sent])[0]["id"], sent);
     }
@@ -77,7 +77,7 @@ fn only_problems_about_a_record_have_its_id() {
     expect_id(Req::pay("k1"), "in-progress");
     expect_id(Req::pay("k1").body("other"), "key-reused");
     latch.open();
-    first.response().expect(201, "", "executed");
+    first.response().assert_executed(201);
     expect_id(Req::pay("k1"), "response-not-stored");
     upstream.set_script(execute_and_disconnect());
     expect_id(Req::pay("k2"), "outcome-unknown");
@@ -86,7 +86,7 @@ fn only_problems_about_a_record_have_its_id() {
     let unsent = proxy.send(&Req::pay("k3"));
     assert_eq!(
         unsent
-            .expect(502, "upstream-unreachable", "not-executed")
+            .assert_problem(502, "upstream-unreachable", "not-executed")
             .json()
             .get("record_id"),
         None
@@ -123,9 +123,7 @@ fn each_source_is_stored_and_an_unreadable_one_is_omitted() {
             json!({}),
         ),
     ] {
-        proxy
-            .send(&request.key(key).auth("a"))
-            .expect(201, "", "executed");
+        proxy.send(&request.key(key).auth("a")).assert_executed(201);
         expected["path"] = json!("/pay");
         expected["key"] = json!(key);
         assert_eq!(
@@ -147,7 +145,7 @@ fn request_id_that_reveals_the_key_is_not_stored() {
     ] {
         proxy
             .send(&request.header("X-Request-Id", "canary-1"))
-            .expect(502, "outcome-unknown", "unknown");
+            .assert_problem(502, "outcome-unknown", "unknown");
     }
     assert_eq!(
         (

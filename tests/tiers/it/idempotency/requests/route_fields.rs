@@ -121,7 +121,7 @@ fn every_field_is_found_in_each_format_and_size() {
             };
 
             let problem = send("1", &to)
-                .expect(502, "outcome-unknown", "unknown")
+                .assert_problem(502, "outcome-unknown", "unknown")
                 .json();
             let path = format!("/records/{}", problem["record_id"].as_str().unwrap());
             let record = Req::get(&path).auth(ADMIN_TOKEN).send(proxy.admin()).json();
@@ -132,8 +132,8 @@ fn every_field_is_found_in_each_format_and_size() {
                 );
             }
 
-            send(format.retry, &to).expect(200, "", "replayed");
-            send("1", "other").expect(422, "key-reused", "mismatch");
+            send(format.retry, &to).assert_replayed(200);
+            send("1", "other").assert_problem(422, "key-reused", "mismatch");
         }
         assert_eq!(upstream.executions_total(), 3, "{}", format.content_type);
     }

@@ -34,11 +34,9 @@ fn retry_that_starts_before_the_redirect_gets_the_replay() {
                     .body(status.to_string())
             };
             let first = request("/payments").header("X-Redirect", &format!("{status} /payments/"));
-            proxy.send(&first).expect(status, "", "released");
-            proxy
-                .send(&request("/payments/"))
-                .expect(201, "", "executed");
-            proxy.send(&first).expect(201, "", "replayed");
+            proxy.send(&first).assert_released(status);
+            proxy.send(&request("/payments/")).assert_executed(201);
+            proxy.send(&first).assert_replayed(201);
         }
         assert_eq!(upstream.executions_total(), 3, "{rules}");
     }
@@ -88,7 +86,7 @@ fn handler_that_saves_and_redirects_to_its_list_executes_once() {
     for status in ["executed", "replayed", "replayed"] {
         let response = proxy.send(&Req::post("/orders").auth("a").key("k"));
         assert_eq!(
-            response.expect(302, "", status).header("location"),
+            response.assert_marked(302, status).header("location"),
             Some("/orders/")
         );
     }
@@ -113,11 +111,11 @@ fn probe_serves_a_retry_with_the_other_spelling() {
     let request = |path| Req::post(path).auth("a").key("k");
     proxy
         .send(&request("/shops/7"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     assert_eq!(
         proxy
             .send(&request("/shops/7/"))
-            .expect(200, "", "replayed")
+            .assert_replayed(200)
             .text(),
         "found"
     );

@@ -32,7 +32,9 @@ fn post_without_key_always_executes() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
     for _ in 0..3 {
-        proxy.send(&Req::post("/pay").auth("a")).expect(201, "", "");
+        proxy
+            .send(&Req::post("/pay").auth("a"))
+            .assert_unmarked(201);
     }
     assert_eq!(upstream.executions("/pay"), 3);
 }
@@ -45,10 +47,10 @@ fn listed_methods_are_protected() {
         .start();
     for method in ["PUT", "DELETE"] {
         let request = Req::new(method, "/x").auth("a").key(method).body("x");
-        proxy.send(&request).expect(201, "", "executed");
-        proxy.send(&request).expect(201, "", "replayed");
+        proxy.send(&request).assert_executed(201);
+        proxy.send(&request).assert_replayed(201);
     }
-    proxy.send(&Req::pay("post")).expect(201, "", "");
+    proxy.send(&Req::pay("post")).assert_unmarked(201);
 }
 
 #[test]
@@ -67,7 +69,7 @@ fn mode_off_leaves_headers_unchanged() {
         assert_eq!(response.headers("idempotency-status"), ["mine"]);
         assert_eq!(response.headers("idempotent-replayed"), ["true"]);
     }
-    proxy.send(&Req::pay("\u{e9}")).expect(201, "", "mine");
+    proxy.send(&Req::pay("\u{e9}")).assert_marked(201, "mine");
     assert_eq!(upstream.executions("k1"), 2);
 }
 
@@ -90,8 +92,8 @@ fn grpc_is_forwarded_unless_a_key_is_required() {
                 .header("Content-Type", content_type)
                 .body("x")
         };
-        proxy.send(&request("/svc/Method")).expect(201, "", "");
-        proxy.send(&request("/svc/Method")).expect(201, "", "");
+        proxy.send(&request("/svc/Method")).assert_unmarked(201);
+        proxy.send(&request("/svc/Method")).assert_unmarked(201);
         let rejected = proxy.send(&request("/required"));
         assert_eq!(
             (rejected.status, rejected.problem_type().as_str()),

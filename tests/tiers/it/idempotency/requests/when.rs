@@ -74,19 +74,19 @@ fn only_the_selected_operation_is_stamped() {
     let upstream = Upstream::payments();
     let proxy = pay_route(&upstream, "stamp = 'json:/ref'\nkey.required = true").start();
     for status in ["executed", "replayed"] {
-        proxy.send(&call(PAY).key("pay")).expect(201, "", status);
+        proxy.send(&call(PAY).key("pay")).assert_marked(201, status);
         proxy
             .send(&call(OTHER).key("other").chunked())
-            .expect(201, "", status);
+            .assert_marked(201, status);
     }
     proxy
         .send(&call(PAY))
-        .expect(400, "key-missing", "not-executed");
-    proxy.send(&call(OTHER)).expect(201, "", "");
+        .assert_problem(400, "key-missing", "not-executed");
+    proxy.send(&call(OTHER)).assert_unmarked(201);
     // The routes share their keys, so another operation cannot reuse one.
     proxy
         .send(&call(OTHER).key("pay"))
-        .expect(422, "key-reused", "mismatch");
+        .assert_problem(422, "key-reused", "mismatch");
     let bodies: Vec<_> = upstream
         .requests()
         .into_iter()
@@ -132,9 +132,9 @@ fn routes_with_conditions_are_tried_first_among_equal_paths() {
     ];
     for (index, (request, route)) in cases.iter().enumerate() {
         let keyed = request.clone().key(&index.to_string());
-        proxy.send(&keyed).expect(201, "", "executed");
-        proxy.send(&keyed).expect(201, "", "replayed");
-        proxy.send(request).expect(201, "", "");
+        proxy.send(&keyed).assert_executed(201);
+        proxy.send(&keyed).assert_replayed(201);
+        proxy.send(request).assert_unmarked(201);
         let count = cases[..=index]
             .iter()
             .filter(|(_, other)| other == route)
@@ -165,7 +165,7 @@ fn unreadable_request_without_a_key_is_forwarded_unchanged() {
     let upstream = Upstream::payments();
     let proxy = pay_route(&upstream, "max_request_body = '1KiB'\nstamp = 'json:/ref'").start();
     for request in unreadable_requests() {
-        proxy.send(&request).expect(201, "", "");
+        proxy.send(&request).assert_unmarked(201);
         assert!(upstream.last_request().body.bytes == request.body);
     }
     wait_for_requests(&proxy, "pay", "passthrough", 7);
@@ -180,7 +180,7 @@ fn unreadable_request_without_a_key_is_counted_apart_from_readable_ones() {
     ];
     let proxy = with_routes(&upstream, &routes).start();
     for body in [PAY, OTHER, "{", r#"{"op": "list", "op": "pay"}"#] {
-        proxy.send(&call(body)).expect(201, "", "");
+        proxy.send(&call(body)).assert_unmarked(201);
     }
     let scrape = Scrape::fetch(&proxy);
     assert_eq!(
@@ -215,7 +215,7 @@ fn unreadable_request_is_rejected_if_any_possible_route_would_protect_it() {
             };
             proxy
                 .send(&if has_key { request.key("k") } else { request })
-                .expect(400, "request-invalid", "not-executed");
+                .assert_problem(400, "request-invalid", "not-executed");
         }
     }
     assert_eq!(upstream.requests().len(), 0);
@@ -238,14 +238,14 @@ fn unreadable_request_of_the_reference_gets_the_three_documented_results() {
     let proxy = start(pay);
     proxy
         .send(&request().key("k"))
-        .expect(400, "request-invalid", "not-executed");
+        .assert_problem(400, "request-invalid", "not-executed");
     for _ in 0..2 {
-        proxy.send(&request()).expect(201, "", "");
+        proxy.send(&request()).assert_unmarked(201);
     }
 
     start(&format!("{pay}key.required = true"))
         .send(&request())
-        .expect(400, "request-invalid", "not-executed");
+        .assert_problem(400, "request-invalid", "not-executed");
     assert_eq!(upstream.executions_total(), 2);
 }
 
@@ -259,16 +259,18 @@ fn route_with_a_false_condition_does_not_count() {
     let proxy = with_routes(&upstream, &routes).start();
     proxy
         .send(&Req::post("/api?v=1").body("{"))
-        .expect(201, "", "");
+        .assert_unmarked(201);
     proxy
         .send(&Req::post("/api?v=1&v=2").body(OTHER))
-        .expect(201, "", "");
-    proxy
-        .send(&Req::post("/api?v=2").body("{"))
-        .expect(400, "request-invalid", "not-executed");
+        .assert_unmarked(201);
+    proxy.send(&Req::post("/api?v=2").body("{")).assert_problem(
+        400,
+        "request-invalid",
+        "not-executed",
+    );
     proxy
         .send(&Req::post("/api?v=1&v=2").body(PAY))
-        .expect(400, "request-invalid", "not-executed");
+        .assert_problem(400, "request-invalid", "not-executed");
     assert_eq!(upstream.executions_total(), 2);
 }
 
@@ -283,11 +285,9 @@ fn selected_route_applies_its_own_body_limit() {
     let padded = |body: &str| call(format!("{body}{}", " ".repeat(100_000)));
     proxy
         .send(&padded(PAY).key("k"))
-        .expect(413, "request-too-large", "not-executed");
-    proxy
-        .send(&padded(OTHER).key("k"))
-        .expect(201, "", "executed");
-    proxy.send(&padded(PAY)).expect(201, "", "");
+        .assert_problem(413, "request-too-large", "not-executed");
+    proxy.send(&padded(OTHER).key("k")).assert_executed(201);
+    proxy.send(&padded(PAY)).assert_unmarked(201);
     assert_eq!(upstream.executions_total(), 2);
 }
 
@@ -309,7 +309,7 @@ fn upload_is_streamed_on_other_paths_and_beyond_the_limit() {
         arrived.wait();
         client.send(b"3\r\nend\r\n0\r\n\r\n");
         assert_eq!(
-            client.response().expect(201, "", "").text(),
+            client.response().assert_unmarked(201).text(),
             format!("{sent}end")
         );
     }
@@ -333,14 +333,16 @@ fn header_in_when_must_not_change_or_be_hidden() {
     let request = call("{}").key("k");
     proxy
         .send(&request.clone().header("X-Op", "pay"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     proxy
         .send(&request.clone().header("X-Op", "refund"))
-        .expect(422, "key-reused", "mismatch");
-    proxy.send(&request).expect(422, "key-reused", "mismatch");
+        .assert_problem(422, "key-reused", "mismatch");
+    proxy
+        .send(&request)
+        .assert_problem(422, "key-reused", "mismatch");
     proxy
         .send(&request.header("X-Op", "pay").header("Connection", "X-Op"))
-        .expect(400, "request-invalid", "not-executed");
+        .assert_problem(400, "request-invalid", "not-executed");
     assert_eq!(upstream.executions_total(), 1);
 }
 
@@ -371,14 +373,14 @@ fn header_that_the_upstream_would_read_differently_does_not_bypass_a_required_ke
         for request in requests {
             proxy
                 .send(request)
-                .expect(400, "request-invalid", "not-executed");
+                .assert_problem(400, "request-invalid", "not-executed");
         }
         assert_eq!(upstream.executions_total(), 0);
     }
 
     let proxy = with_routes(&upstream, &[list, rest]).start();
     let harmless = listing().header("Connection", "X-Other");
-    proxy.send(&harmless).expect(201, "", "");
+    proxy.send(&harmless).assert_unmarked(201);
     assert_eq!(upstream.executions_total(), 1);
 }
 
@@ -398,7 +400,7 @@ fn array_does_not_bypass_a_route_that_requires_a_key_or_reads_it_from_the_body()
             for request in [call(body), call(body).key("k")] {
                 proxy
                     .send(&request)
-                    .expect(400, "request-invalid", "not-executed");
+                    .assert_problem(400, "request-invalid", "not-executed");
             }
         }
     }
@@ -418,9 +420,11 @@ fn other_arrays_go_on_to_the_next_route() {
         let batch = call(format!("[{PAY}]"));
 
         for status in ["executed", "replayed"] {
-            proxy.send(&batch.clone().key("k")).expect(201, "", status);
+            proxy
+                .send(&batch.clone().key("k"))
+                .assert_marked(201, status);
         }
-        proxy.send(&batch).expect(201, "", "");
+        proxy.send(&batch).assert_unmarked(201);
 
         wait_for_requests(&proxy, "_defaults", "executed", 1);
         assert_eq!(upstream.executions_total(), 2);
@@ -458,8 +462,8 @@ fn each_of_many_routes_gets_its_own_operation() {
         ] {
             let route = format!("{format}{number}");
             let request = request.key(&route);
-            proxy.send(&request).expect(201, "", "executed");
-            proxy.send(&request).expect(201, "", "replayed");
+            proxy.send(&request).assert_executed(201);
+            proxy.send(&request).assert_replayed(201);
 
             wait_for_requests(&proxy, &route, "executed", 1);
             assert_eq!(upstream.executions(&route), 1);
@@ -500,7 +504,7 @@ fn stalled_uploads_do_not_hide_duplicates_from_shadow_mode() {
 
     let payment = call(PAY).key("k");
     for count in 0..=10 {
-        proxy.send(&payment).expect(201, "", "");
+        proxy.send(&payment).assert_unmarked(201);
         proxy.wait_until("a prediction", || {
             let stats = shadow_stats(&proxy);
             stats["would_execute"] == 1 && stats["would_replay"] == count
@@ -509,12 +513,12 @@ fn stalled_uploads_do_not_hide_duplicates_from_shadow_mode() {
 
     // The uploads soon give up half of the memory, which leaves room for a body in several parts.
     proxy.wait_until("free memory", || heads() >= 11 + UPLOADS - FITTING / 2);
-    proxy.send(&payment.chunked()).expect(201, "", "");
+    proxy.send(&payment.chunked()).assert_unmarked(201);
     proxy.wait_until("a duplicate", || shadow_stats(&proxy)["would_replay"] == 11);
 
     for mut client in stalled {
         client.send(last_byte);
-        client.response().expect(201, "", "");
+        client.response().assert_unmarked(201);
     }
     assert_eq!(shadow_stats(&proxy)["would_reject"], json!({}));
     assert_eq!(upstream.executions("k"), 12);
@@ -540,7 +544,7 @@ fn body_that_shadow_mode_did_not_wait_for_is_not_called_rejected() {
             let mut client = proxy.send_raw(start);
             proxy.wait_until("the forwarded head", || heads() > index);
             client.send(last_byte);
-            client.response().expect(201, "", "");
+            client.response().assert_unmarked(201);
         }
 
         let stats = shadow_stats(&proxy);
@@ -565,16 +569,16 @@ fn encoded_slash_and_method_override_do_not_bypass_a_required_key() {
     let proxy = Proxy::builder(&upstream).route(route).start();
     proxy
         .send(&Req::new("PATCH", "/a/1%2F2").body(PAY))
-        .expect(400, "key-missing", "not-executed");
+        .assert_problem(400, "key-missing", "not-executed");
     let overridden = Req::post("/a/1")
         .header("X-HTTP-Method-Override", "PATCH")
         .body(PAY);
     proxy
         .send(&overridden)
-        .expect(400, "request-invalid", "not-executed");
+        .assert_problem(400, "request-invalid", "not-executed");
     proxy
         .send(&Req::new("PATCH", "/a/1%2F2").body(OTHER))
-        .expect(201, "", "");
+        .assert_unmarked(201);
     assert_eq!(upstream.executions_total(), 1);
 }
 
@@ -585,13 +589,13 @@ fn shadow_route_forwards_everything_and_predicts_for_its_operation() {
         let proxy = pay_route(&upstream, "mode = 'shadow'\nstamp = 'json:/ref'")
             .defaults(defaults)
             .start();
-        proxy.send(&call(PAY).key("k")).expect(201, "", "");
+        proxy.send(&call(PAY).key("k")).assert_unmarked(201);
         proxy.wait_until("a first request", || {
             shadow_stats(&proxy)["would_execute"] == 1
         });
         proxy
             .send(&call(PAY).key("k").chunked())
-            .expect(201, "", "");
+            .assert_unmarked(201);
         proxy.wait_until("a duplicate", || shadow_stats(&proxy)["would_replay"] == 1);
         assert_eq!(
             (
@@ -616,7 +620,7 @@ fn conditions_are_part_of_the_id_settings() {
     let proxy = with_routes(&upstream, &[pay]).start();
     proxy
         .send(&call(r#"{"op": "pay", "id": 1}"#))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     let error = proxy
         .reload(&with_routes(&upstream, &[("pay", "'json:/op=Pay'", pay.2)]))
         .unwrap_err();
@@ -634,7 +638,7 @@ fn conditions_are_part_of_the_id_settings() {
         .unwrap();
     proxy
         .send(&call(r#"{"op": "pay", "id": 1}"#))
-        .expect(201, "", "replayed");
+        .assert_replayed(201);
 }
 
 #[test]

@@ -44,29 +44,25 @@ fn call(body: impl Into<Vec<u8>>) -> Req {
 fn retry_may_differ_only_in_the_ignored_nodes() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).route(TRANSFER).start();
-    proxy
-        .send(&call(transfer("1", "5")))
-        .expect(201, "", "executed");
+    proxy.send(&call(transfer("1", "5"))).assert_executed(201);
     assert_eq!(
         upstream.last_request().body.bytes,
         transfer("1", "5").as_bytes()
     );
-    proxy
-        .send(&call(transfer("22", "5")))
-        .expect(201, "", "replayed");
+    proxy.send(&call(transfer("22", "5"))).assert_replayed(201);
     for amount in ["6", " 5", "&#53;"] {
         proxy
             .send(&call(transfer("1", amount)))
-            .expect(422, "key-reused", "mismatch");
+            .assert_problem(422, "key-reused", "mismatch");
     }
     proxy
         .send(&call(
             transfer("1", "5").replace("<Nonce>", "<Nonce/><Nonce>"),
         ))
-        .expect(422, "key-reused", "mismatch");
+        .assert_problem(422, "key-reused", "mismatch");
     proxy
         .send(&call(envelope("1", "<Balance/>")))
-        .expect(201, "", "");
+        .assert_unmarked(201);
     assert_eq!(upstream.executions_total(), 2);
 }
 
@@ -96,7 +92,9 @@ fn key_that_cannot_be_read_is_rejected() {
         ),
         (transfer("1", "&euro;"), "request-invalid"),
     ] {
-        proxy.send(&call(body)).expect(400, problem, "not-executed");
+        proxy
+            .send(&call(body))
+            .assert_summary(400, problem, "not-executed");
     }
     assert_eq!(upstream.requests().len(), 0);
 }
@@ -110,15 +108,15 @@ fn doctype_without_an_internal_subset_is_skipped_and_never_fetched() {
     let proxy = Proxy::builder(&upstream).route(ORDERS).start();
 
     let order = call(format!(r#"{DOCTYPE}<o id="1"/>"#));
-    proxy.send(&order).expect(201, "", "executed");
-    proxy.send(&order).expect(201, "", "replayed");
+    proxy.send(&order).assert_executed(201);
+    proxy.send(&order).assert_replayed(201);
 
     // This has the same key, and names a DTD that a fetch would reach.
     let url = upstream.url();
     let public = format!("<!DOCTYPE o PUBLIC '-//A//B' '{url}/o.dtd'><o id='1'/>");
     proxy
         .send(&call(public))
-        .expect(422, "key-reused", "mismatch");
+        .assert_problem(422, "key-reused", "mismatch");
 
     for body in [
         "<!DOCTYPE o SYSTEM 'o.dtd' [<!ATTLIST o id CDATA '1'>]><o/>".to_owned(),
@@ -129,7 +127,7 @@ fn doctype_without_an_internal_subset_is_skipped_and_never_fetched() {
     ] {
         proxy
             .send(&call(body))
-            .expect(400, "key-invalid", "not-executed");
+            .assert_problem(400, "key-invalid", "not-executed");
     }
     assert_eq!(upstream.requests().len(), 1);
     assert_eq!(upstream.executions_total(), 1);
@@ -145,14 +143,14 @@ fn attribute_that_the_dtd_could_supply_does_not_select_another_route() {
     for attributes in ["", "p:type='other'", "type='new  order'"] {
         proxy
             .send(&order(attributes))
-            .expect(400, "request-invalid", "not-executed");
+            .assert_problem(400, "request-invalid", "not-executed");
     }
     assert_eq!(upstream.executions_total(), 0);
 
     for status in ["executed", "replayed"] {
         proxy
             .send(&order("type='new order'"))
-            .expect(201, "", status);
+            .assert_marked(201, status);
     }
     assert_eq!(upstream.executions_total(), 1);
 
@@ -161,7 +159,7 @@ fn attribute_that_the_dtd_could_supply_does_not_select_another_route() {
         call("<o/>"),
         call(format!("{DOCTYPE}<x/>")),
     ] {
-        proxy.send(&other).expect(201, "", "");
+        proxy.send(&other).assert_unmarked(201);
     }
     assert_eq!(upstream.executions_total(), 4);
 }
@@ -179,8 +177,8 @@ fn response_with_a_doctype_can_release_the_key() {
     assert_eq!(proxy.send(&order).status, 200);
 
     upstream.set_script(Script::pay());
-    proxy.send(&order).expect(201, "", "executed");
-    proxy.send(&order).expect(201, "", "replayed");
+    proxy.send(&order).assert_executed(201);
+    proxy.send(&order).assert_replayed(201);
     assert_eq!(upstream.executions_total(), 1);
 }
 
@@ -194,10 +192,8 @@ fn request_hash_needs_a_body_that_can_be_normalized() {
         .route(&format!("{route}key.window = '1h'"))
         .start();
     let valid = transfer("1", "5");
-    proxy.send(&call(valid.clone())).expect(201, "", "executed");
-    proxy
-        .send(&call(transfer("2", "5")))
-        .expect(201, "", "replayed");
+    proxy.send(&call(valid.clone())).assert_executed(201);
+    proxy.send(&call(transfer("2", "5"))).assert_replayed(201);
     for request in [
         call(&valid[1..]),
         call(format!("<!DOCTYPE x []>{valid}")),
@@ -207,7 +203,7 @@ fn request_hash_needs_a_body_that_can_be_normalized() {
     ] {
         proxy
             .send(&request)
-            .expect(400, "key-invalid", "not-executed");
+            .assert_problem(400, "key-invalid", "not-executed");
     }
     assert_eq!(upstream.executions_total(), 1);
 }
@@ -242,14 +238,16 @@ fn latin_1_value_serves_as_placeholder_and_reference() {
         )
     };
     let lost = proxy.send(&latin_1("é"));
-    let record_id = lost.expect(502, "outcome-unknown", "unknown").json()["record_id"]
+    let record_id = lost
+        .assert_problem(502, "outcome-unknown", "unknown")
+        .json()["record_id"]
         .as_str()
         .unwrap()
         .to_owned();
     let record = keys(&proxy, &["show", &record_id]);
     assert!(record.stdout.contains("5£"), "{}", record.stdout);
     assert_eq!(
-        proxy.send(&latin_1("2")).expect(200, "", "replayed").text(),
+        proxy.send(&latin_1("2")).assert_replayed(200).text(),
         "<Done/>"
     );
     assert_eq!(upstream.executions_total(), 1);
@@ -269,10 +267,10 @@ fn forward_auth_reads_the_caller_from_xml() {
     let proxy = Proxy::builder(&upstream).defaults(lines).start();
     proxy
         .send(&Req::post("/pay").auth("old").key("k"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     proxy
         .send(&Req::post("/pay").auth("new").key("k"))
-        .expect(201, "", "replayed");
+        .assert_replayed(201);
     assert_eq!(upstream.executions("k"), 1);
 }
 

@@ -26,19 +26,19 @@ fn builder(upstream: &Upstream) -> ProxyBuilder {
 
 #[track_caller]
 fn expect_unsupported(response: &Response, reason: &str) {
-    response.expect(400, "cancel-unsupported", "not-executed");
+    response.assert_problem(400, "cancel-unsupported", "not-executed");
     assert!(response.text().contains(reason), "{}", response.text());
 }
 
 #[track_caller]
 fn expect_unknown(response: &Response) {
-    response.expect(409, "outcome-unknown", "unknown");
+    response.assert_problem(409, "outcome-unknown", "unknown");
 }
 
 /// Sends a payment that the upstream does not answer, and returns the ID of its record.
 fn lose(proxy: &Proxy, key: &str) -> String {
     let response = proxy.send(&payment(key));
-    response.expect(502, "outcome-unknown", "unknown");
+    response.assert_problem(502, "outcome-unknown", "unknown");
     response.json()["record_id"].as_str().unwrap().to_owned()
 }
 
@@ -52,11 +52,11 @@ fn running_operation_is_not_aborted_and_is_then_replayed() {
     let cancellation = cancel(payment("k1"));
     proxy
         .send(&cancellation)
-        .expect(409, "in-progress", "in-progress");
+        .assert_problem(409, "in-progress", "in-progress");
 
     latch.open();
-    first.response().expect(201, "", "executed");
-    proxy.send(&cancellation).expect(201, "", "replayed");
+    first.response().assert_executed(201);
+    proxy.send(&cancellation).assert_replayed(201);
     assert_eq!(upstream.executions_total(), 1);
 }
 
@@ -69,7 +69,7 @@ fn timeout_or_503_after_a_commit_is_not_cancelled() {
         }));
         let proxy = builder(&upstream).start();
 
-        proxy.send(&payment("k1")).expect(status, "", "unknown");
+        proxy.send(&payment("k1")).assert_marked(status, "unknown");
         expect_unknown(&proxy.send(&cancel(payment("k1"))));
         assert_eq!(upstream.executions_total(), 1);
     }
@@ -96,7 +96,7 @@ fn waiting_cancellation_is_decided_by_the_outcome() {
         for waiter in &mut waiters {
             waiter
                 .response()
-                .expect(status, problem, idempotency_status);
+                .assert_summary(status, problem, idempotency_status);
         }
         assert_eq!(upstream.requests().len(), 1);
     }
@@ -123,8 +123,8 @@ fn waiting_retry_and_waiting_cancellation_agree_after_a_release() {
         expect_cancelled(&retry);
         assert_eq!(upstream.requests().len(), 1);
     } else {
-        retry.expect(201, "", "executed");
-        cancellation.expect(201, "", "replayed");
+        retry.assert_executed(201);
+        cancellation.assert_replayed(201);
         assert_eq!(upstream.requests().len(), 2);
     }
 }
@@ -154,9 +154,7 @@ fn probe_that_finds_the_operation_gives_the_replay() {
     let proxy = with_probe(builder(&upstream), "0s").start();
     lose(&proxy, "k1");
 
-    proxy
-        .send(&cancel(payment("k1")))
-        .expect(200, "", "replayed");
+    proxy.send(&cancel(payment("k1"))).assert_replayed(200);
     assert_eq!(upstream.executions_total(), 1);
 }
 
@@ -188,15 +186,13 @@ fn cancellation_follows_the_verdict_of_an_operator() {
 
     let gone = json!({ "executed": true, "status": 410, "reason": "a test" });
     resolve(&proxy, &lose(&proxy, "k2"), gone);
-    proxy
-        .send(&cancel(payment("k2")))
-        .expect(410, "", "replayed");
+    proxy.send(&cancel(payment("k2"))).assert_replayed(410);
 
     let executed = json!({ "executed": true, "reason": "a test" });
     resolve(&proxy, &lose(&proxy, "k3"), executed);
     proxy
         .send(&cancel(payment("k3")))
-        .expect(409, "response-not-stored", "executed");
+        .assert_problem(409, "response-not-stored", "executed");
 }
 
 #[test]
@@ -211,11 +207,11 @@ fn request_that_an_operator_released_is_in_progress_while_it_runs() {
     let cancellation = cancel(payment("k1"));
     proxy
         .send(&cancellation)
-        .expect(409, "in-progress", "in-progress");
+        .assert_problem(409, "in-progress", "in-progress");
 
     latch.open();
     assert_eq!(first.response().status, 201);
-    proxy.send(&cancellation).expect(201, "", "replayed");
+    proxy.send(&cancellation).assert_replayed(201);
 }
 
 #[test]
@@ -230,10 +226,8 @@ fn api_cannot_forge_a_cancellation() {
     }));
     let proxy = builder(&upstream).start();
 
-    proxy.send(&payment("k1")).expect(410, "", "executed");
-    proxy
-        .send(&cancel(payment("k1")))
-        .expect(410, "", "replayed");
+    proxy.send(&payment("k1")).assert_executed(410);
+    proxy.send(&cancel(payment("k1"))).assert_replayed(410);
 
     let id = id_of(&single_record(&proxy, ""));
     let record = get(&proxy, &format!("/records/{id}")).json();
@@ -251,19 +245,21 @@ fn cancellation_affects_only_its_own_caller() {
     expect_cancelled(&proxy.send(&cancel(request("/pay", "k1", "alice"))));
     proxy
         .send(&request("/pay", "k1", "bob"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
 
     // With global keys, the first caller owns the key, whether it cancels or executes.
     expect_cancelled(&proxy.send(&cancel(request("/global", "k2", "alice"))));
     proxy
         .send(&request("/global", "k3", "alice"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     for other in [
         request("/global", "k2", "bob"),
         cancel(request("/global", "k2", "bob")),
         cancel(request("/global", "k3", "bob")),
     ] {
-        proxy.send(&other).expect(409, "caller-changed", "mismatch");
+        proxy
+            .send(&other)
+            .assert_problem(409, "caller-changed", "mismatch");
     }
     assert_eq!(upstream.executions_total(), 2);
 }
@@ -281,19 +277,17 @@ fn refreshed_jwt_finds_the_record_and_an_invalid_one_gets_401() {
     let proxy = config.start();
     let with_new_token = |key| Req::pay(key).auth(&signer.token(&claims("alice")));
 
-    proxy
-        .send(&with_new_token("k1"))
-        .expect(201, "", "executed");
+    proxy.send(&with_new_token("k1")).assert_executed(201);
     proxy
         .send(&cancel(with_new_token("k1")))
-        .expect(201, "", "replayed");
+        .assert_replayed(201);
 
     expect_cancelled(&proxy.send(&cancel(with_new_token("k2"))));
     expect_cancelled(&proxy.send(&with_new_token("k2")));
 
     proxy
         .send(&cancel(Req::pay("k3")))
-        .expect(401, "caller-unknown", "not-executed");
+        .assert_problem(401, "caller-unknown", "not-executed");
     assert_eq!(list_all(&proxy, "").len(), 2);
     assert_eq!(upstream.executions_total(), 1);
 }
@@ -316,12 +310,12 @@ fn renewed_client_certificate_finds_the_record_and_a_missing_one_is_refused() {
     };
     let request = |key: &str| Req::post("/pay").key(key);
 
-    with_new_certificate("alice", request("k1")).expect(201, "", "executed");
-    with_new_certificate("alice", cancel(request("k1"))).expect(201, "", "replayed");
+    with_new_certificate("alice", request("k1")).assert_executed(201);
+    with_new_certificate("alice", cancel(request("k1"))).assert_replayed(201);
 
     expect_cancelled(&with_new_certificate("alice", cancel(request("k2"))));
     expect_cancelled(&with_new_certificate("alice", request("k2")));
-    with_new_certificate("bob", request("k2")).expect(201, "", "executed");
+    with_new_certificate("bob", request("k2")).assert_executed(201);
 
     let stranger = TlsClient::trusting(&ca);
     let refused = stranger.send(proxy.address(), &cancel(request("k3")));
@@ -419,10 +413,12 @@ fn changed_second_entry_of_the_scope_never_gives_cancelled() {
             .defaults(&format!("key = {{ uniqueness = '{uniqueness}' }}"))
             .start();
         let with = |api_key| payment("k1").header("X-API-Key", api_key);
-        proxy.send(&with("old")).expect(201, "", "executed");
+        proxy.send(&with("old")).assert_executed(201);
 
         for changed in [with("new"), payment("k1")] {
-            proxy.send(&cancel(changed)).expect(status, problem, mark);
+            proxy
+                .send(&cancel(changed))
+                .assert_summary(status, problem, mark);
         }
         if uniqueness == "global" {
             expect_cancelled(&proxy.send(&cancel(payment("k2"))));
@@ -453,7 +449,7 @@ fn route_that_releases_a_status_after_a_commit_refuses_cancellations() {
             .defaults(&format!("key = {{ uniqueness = '{uniqueness}' }}"))
             .start();
 
-        proxy.send(&payment("k1")).expect(status, "", "released");
+        proxy.send(&payment("k1")).assert_released(status);
         expect_unsupported(&proxy.send(&cancel(payment("k1"))), "outcome.release");
         assert_eq!(upstream.executions_total(), 1);
     }
@@ -496,20 +492,20 @@ fn flood_of_cancellations_leaves_room_for_executions() {
         let proxy = config.start();
 
         // One large response shortens the flood.
-        proxy.send(&payment("large")).expect(201, "", "executed");
+        proxy.send(&payment("large")).assert_executed(201);
         upstream.set_script(Script::pay());
         expect_cancelled(&proxy.send_until_not(&cancel(payment("first")), "overloaded"));
 
         let refusal = (0..10_000)
             .map(|key| proxy.send(&cancel(payment(&format!("k{key}")))))
             .find(|response| response.status != 410);
-        refusal.unwrap().expect(503, "overloaded", "not-executed");
+        refusal
+            .unwrap()
+            .assert_problem(503, "overloaded", "not-executed");
 
         expect_cancelled(&proxy.send(&cancel(payment("first"))));
-        proxy.send(&payment("new")).expect(201, "", "executed");
-        proxy
-            .send(&cancel(payment("new")))
-            .expect(201, "", "replayed");
+        proxy.send(&payment("new")).assert_executed(201);
+        proxy.send(&cancel(payment("new"))).assert_replayed(201);
         assert_eq!(upstream.executions_total(), 2);
     }
 }
@@ -558,10 +554,10 @@ fn header_never_reaches_the_api() {
 
     proxy
         .send(&Req::pay("k1"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
     proxy
         .send(&cancel(Req::pay("k1").auth("refreshed")))
-        .expect(200, "", "replayed");
+        .assert_replayed(200);
     assert_eq!(upstream.last_request().target, "/allowed");
     expect_cancelled(&proxy.send(&cancel(Req::pay("k2"))));
 
@@ -583,10 +579,10 @@ fn replay_authorization_applies_to_a_cancellation() {
         .defaults("replay = { authorize = 'GET /me' }")
         .start();
 
-    proxy.send(&payment("k1")).expect(201, "", "executed");
+    proxy.send(&payment("k1")).assert_executed(201);
     proxy
         .send(&cancel(payment("k1")))
-        .expect(403, "", "not-executed");
+        .assert_marked(403, "not-executed");
 }
 
 #[test]

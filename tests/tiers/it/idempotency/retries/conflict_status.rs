@@ -44,7 +44,7 @@ fn only_the_conflicts_of_the_route_become_504() {
         (other_route, 409, "outcome-unknown", "unknown"),
     ] {
         let response = proxy.send(&request);
-        response.expect(status, problem_type, idempotency_status);
+        response.assert_summary(status, problem_type, idempotency_status);
     }
 
     latch.open();

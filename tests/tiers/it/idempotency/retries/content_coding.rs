@@ -31,7 +31,7 @@ fn store(
     assert_eq!(
         proxy
             .send(&Req::pay("k").header("Accept-Encoding", "*"))
-            .expect(201, "", "executed")
+            .assert_executed(201)
             .body,
         body
     );
@@ -42,7 +42,7 @@ fn store(
             Req::pay("k").header("Accept-Encoding", accepted)
         };
         let response = proxy.send(&retry);
-        assert!(response.expect(201, "", "replayed").complete);
+        assert!(response.assert_replayed(201).complete);
         assert_eq!(upstream.executions("k"), 1);
         response
     }
@@ -153,9 +153,9 @@ fn decoded_replay_keeps_trailers_except_digests() {
     let request = Req::pay("k").header("TE", "trailers");
     proxy
         .send(&request.clone().header("Accept-Encoding", "gzip"))
-        .expect(201, "", "executed");
+        .assert_executed(201);
     let response = proxy.send(&request);
-    assert!(response.expect(201, "", "replayed").body == plain());
+    assert!(response.assert_replayed(201).body == plain());
     assert_eq!(
         (trailer(&response, "X-Total"), response.trailers.len()),
         (vec!["1"], 1)
@@ -180,7 +180,7 @@ fn identical_retry_gets_identical_bytes_if_the_upstream_ignores_accept_encoding(
     ] {
         let [first, replay] = ["executed", "replayed"].map(|status| {
             let response = proxy.send(&request);
-            let mut headers = response.expect(201, "", status).headers_except_date();
+            let mut headers = response.assert_marked(201, status).headers_except_date();
             headers
                 .iter_mut()
                 .for_each(|(name, _)| name.make_ascii_lowercase());

@@ -54,14 +54,14 @@ fn gzip(text: &str) -> Vec<u8> {
 #[track_caller]
 fn replay(proxy: &Proxy, request: &Req) -> Response {
     let response = proxy.send(request);
-    response.expect(200, "", "replayed");
+    response.assert_replayed(200);
     response
 }
 
 #[track_caller]
 fn assert_not_replayed(proxy: &Proxy, request: &Req) {
     let response = proxy.send(request);
-    response.expect(409, "response-not-stored", "executed");
+    response.assert_problem(409, "response-not-stored", "executed");
     assert_eq!(response.json()["original_status"], 200);
 }
 
@@ -78,7 +78,7 @@ fn retry_gets_its_own_value_and_no_other_byte_changes() {
         }
         let proxy = config.start();
 
-        proxy.send(&call("1")).expect(200, "", "executed");
+        proxy.send(&call("1")).assert_executed(200);
         for id in ["2", "12345678901234567890123", &longest, hostile, "1"] {
             let response = replay(&proxy, &call(id));
             assert_eq!(response.text(), result(id));
@@ -94,7 +94,7 @@ fn retry_with_the_first_value_gets_the_stored_bytes() {
     let body = r#"{"id":"pay_77"}"#;
     let upstream = responding(&[JSON], body);
     let proxy = with_echo(&upstream).start();
-    proxy.send(&call("1")).expect(200, "", "executed");
+    proxy.send(&call("1")).assert_executed(200);
 
     assert_eq!(replay(&proxy, &call("1")).text(), body);
     assert_eq!(upstream.executions("k"), 1);
@@ -104,7 +104,7 @@ fn retry_with_the_first_value_gets_the_stored_bytes() {
 fn request_that_differs_in_more_than_the_value_is_refused() {
     let upstream = responding(&[JSON], result("1"));
     let proxy = with_echo(&upstream).start();
-    proxy.send(&call("1")).expect(200, "", "executed");
+    proxy.send(&call("1")).assert_executed(200);
 
     for other in [
         call("null"),
@@ -114,7 +114,9 @@ fn request_that_differs_in_more_than_the_value_is_refused() {
         Req::pay("k").body(r#"{"method":"pay"}"#),
         Req::pay("k").body(r#"{"id":2,"method":"refund"}"#),
     ] {
-        proxy.send(&other).expect(422, "key-reused", "mismatch");
+        proxy
+            .send(&other)
+            .assert_problem(422, "key-reused", "mismatch");
     }
 
     assert_eq!(upstream.executions("k"), 1);
@@ -129,7 +131,7 @@ fn value_is_echoed_in_large_bodies() {
         .start();
 
     let large_call = |id| call(&format!("{id}{padding}"));
-    proxy.send(&large_call(1)).expect(200, "", "executed");
+    proxy.send(&large_call(1)).assert_executed(200);
 
     let response = replay(&proxy, &large_call(20));
     assert!(response.text() == result("20") + &padding);
@@ -151,7 +153,7 @@ fn changed_response_is_decoded_and_loses_its_digests() {
     let proxy = with_echo(&upstream).start();
 
     let accepting = |id| call(id).header("Accept-Encoding", "gzip");
-    proxy.send(&accepting("1")).expect(200, "", "executed");
+    proxy.send(&accepting("1")).assert_executed(200);
 
     let changed = replay(&proxy, &accepting("2"));
     let unchanged = replay(&proxy, &accepting("1"));
@@ -174,7 +176,7 @@ fn changed_response_loses_a_digest_in_its_trailers() {
         exchange.last_chunk(&[("Content-Digest", "sha-256=:AA==:"), ("X-Cost", "3")]);
     }));
     let proxy = with_echo(&upstream).start();
-    proxy.send(&call("1")).expect(200, "", "executed");
+    proxy.send(&call("1")).assert_executed(200);
 
     let response = replay(&proxy, &call("2").header("TE", "trailers"));
     assert_eq!(response.text(), result("2"));
@@ -186,7 +188,7 @@ fn changed_response_loses_a_digest_in_its_trailers() {
 fn value_cannot_add_markup_to_json_that_is_labelled_as_html() {
     let upstream = responding(&[("Content-Type", "text/html")], result("1"));
     let proxy = with_echo(&upstream).start();
-    proxy.send(&call("1")).expect(200, "", "executed");
+    proxy.send(&call("1")).assert_executed(200);
 
     let response = replay(&proxy, &call(r#""<script>""#));
     assert_eq!(response.text(), result(r#""\u003cscript>""#));
@@ -197,7 +199,7 @@ fn response_without_the_field_is_replayed_unchanged() {
     for body in ["", r#"{"error":"no funds"}"#] {
         let upstream = responding(&[JSON, ("ETag", "\"v1\"")], body);
         let proxy = with_echo(&upstream).start();
-        proxy.send(&call("1")).expect(200, "", "executed");
+        proxy.send(&call("1")).assert_executed(200);
 
         let response = replay(&proxy, &call("2"));
         assert_eq!(response.text(), body);
@@ -215,7 +217,7 @@ fn response_that_cannot_be_rewritten_is_replayed_only_for_the_first_value() {
     ] {
         let upstream = responding(&[header], body);
         let proxy = with_echo(&upstream).start();
-        proxy.send(&call("1")).expect(200, "", "executed");
+        proxy.send(&call("1")).assert_executed(200);
 
         assert_not_replayed(&proxy, &call("2"));
         assert_not_replayed(&proxy, &call(r#""1""#));
@@ -230,13 +232,13 @@ fn value_of_a_takeover_replaces_that_of_the_lost_attempt() {
     let proxy = with_echo(&upstream).defaults("unknown = 'retry'").start();
     proxy
         .send(&call("1"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
 
     upstream.set_script(Script::on_request(|exchange| {
         exchange.execute();
         exchange.respond(200, &[EVENTS], b"data: {\"id\":2}\n\n");
     }));
-    proxy.send(&call("2")).expect(200, "", "executed");
+    proxy.send(&call("2")).assert_executed(200);
 
     assert_not_replayed(&proxy, &call("1"));
     replay(&proxy, &call("2"));
@@ -260,10 +262,10 @@ fn waiting_duplicates_each_get_their_own_value() {
     proxy.wait_for_waiters(2);
     latch.open();
 
-    first.response().expect(200, "", "executed");
+    first.response().assert_executed(200);
     for (id, mut duplicate) in duplicates {
         let response = duplicate.response();
-        assert_eq!(response.expect(200, "", "replayed").text(), result(id));
+        assert_eq!(response.assert_replayed(200).text(), result(id));
     }
     assert_eq!(upstream.executions("k"), 1);
 }
@@ -282,7 +284,7 @@ fn response_from_a_probe_gets_the_value_of_each_retry() {
         .start();
     proxy
         .send(&call("1"))
-        .expect(502, "outcome-unknown", "unknown");
+        .assert_problem(502, "outcome-unknown", "unknown");
 
     for id in ["2", "3", "1"] {
         assert_eq!(replay(&proxy, &call(id)).text(), result(id));
@@ -297,7 +299,7 @@ fn response_from_an_operator_is_replayed_only_if_it_can_be_rewritten() {
         let proxy = with_echo(&upstream).start();
         proxy
             .send(&call("1"))
-            .expect(502, "outcome-unknown", "unknown");
+            .assert_problem(502, "outcome-unknown", "unknown");
 
         let record_id = id_of(&single_record(&proxy, "state=unknown"));
         let resolution = json!({ "executed": true, "status": 200, "body": body, "reason": "paid" });
@@ -336,7 +338,7 @@ fn late_cancellation_gets_the_result_with_its_own_value() {
     let proxy = with_verified_callers(with_echo(&upstream)).start();
     let verified_call = |id| call(id).without("Authorization").header("X-User", "alice");
 
-    proxy.send(&verified_call("1")).expect(200, "", "executed");
+    proxy.send(&verified_call("1")).assert_executed(200);
 
     let response = replay(&proxy, &cancel(verified_call("2")));
     assert_eq!(response.text(), result("2"));

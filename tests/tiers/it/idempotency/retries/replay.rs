@@ -51,7 +51,7 @@ fn keep_headers_and_drop_headers_override_defaults() {
              [\"Server\", \"etag\"] }",
         )
         .start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     let replay = proxy.send(&Req::pay("k1"));
     assert_eq!(
         replay.headers("set-cookie"),
@@ -69,12 +69,12 @@ fn keep_headers_and_drop_headers_override_defaults() {
 fn replay_ignores_conditional_and_range_headers() {
     let upstream = Upstream::start(many_headers());
     let proxy = Proxy::builder(&upstream).start();
-    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    proxy.send(&Req::pay("k1")).assert_executed(201);
     let retry = Req::pay("k1")
         .header("If-None-Match", "\"v1\"")
         .header("Range", "bytes=0-1");
     let replay = proxy.send(&retry);
-    replay.expect(201, "", "replayed");
+    replay.assert_replayed(201);
     assert_eq!(replay.body, all_bytes());
 }
 
@@ -89,12 +89,12 @@ fn key_executes_again_after_retention() {
         .start();
     let started = Instant::now();
     let mut response = proxy.send(&Req::pay("k1"));
-    response.expect(201, "", "executed");
+    response.assert_executed(201);
     proxy.wait_until("the retention ends", || {
         response = proxy.send(&Req::pay("k1"));
         response.idempotency_status() != "replayed"
     });
-    response.expect(201, "", "executed");
+    response.assert_executed(201);
     assert!(
         started.elapsed() >= Duration::from_millis(2990),
         "executed again after {:?}",
@@ -112,22 +112,17 @@ fn close_delimited_response_is_replayed_with_content_length() {
     }));
     let proxy = Proxy::builder(&upstream).start();
     assert_eq!(
-        proxy
-            .send(&Req::pay("k1"))
-            .expect(200, "", "executed")
-            .text(),
+        proxy.send(&Req::pay("k1")).assert_executed(200).text(),
         "until the end"
     );
     let mut client = proxy.connect();
     let replay = client.expect_usable(&Req::pay("k1"));
-    replay.expect(200, "", "replayed");
+    replay.assert_replayed(200);
     assert_eq!(
         (replay.text().as_str(), replay.header("content-length")),
         ("until the end", Some("13"))
     );
-    client
-        .expect_usable(&Req::pay("k1"))
-        .expect(200, "", "replayed");
+    client.expect_usable(&Req::pay("k1")).assert_replayed(200);
 }
 
 #[test]
@@ -137,8 +132,8 @@ fn nonstandard_status_is_replayed() {
         exchange.send(b"HTTP/1.1 299 Warmly Accepted\r\nContent-Length: 2\r\n\r\nok");
     }));
     let proxy = Proxy::builder(&upstream).start();
-    proxy.send(&Req::pay("k1")).expect(299, "", "executed");
-    proxy.send(&Req::pay("k1")).expect(299, "", "replayed");
+    proxy.send(&Req::pay("k1")).assert_executed(299);
+    proxy.send(&Req::pay("k1")).assert_replayed(299);
 }
 
 #[test]
@@ -157,7 +152,7 @@ fn replay_of_a_head_request_keeps_its_content_length() {
             .begin(proxy.address())
             .response_to("HEAD");
         assert_eq!(
-            response.expect(200, "", status).header("content-length"),
+            response.assert_marked(200, status).header("content-length"),
             Some("7")
         );
     }

@@ -21,10 +21,10 @@ fn wait_timeout_returns_in_progress() {
     let started = Instant::now();
     proxy
         .send(&Req::pay("k1"))
-        .expect(409, "in-progress", "in-progress");
+        .assert_problem(409, "in-progress", "in-progress");
     assert!(started.elapsed() >= Duration::from_millis(200));
     latch.open();
-    first.response().expect(201, "", "executed");
+    first.response().assert_executed(201);
 }
 
 #[test]
@@ -35,9 +35,9 @@ fn a_mismatch_does_not_wait() {
     upstream.wait_requests(1);
     proxy
         .send(&Req::pay("k1").body("{}"))
-        .expect(422, "key-reused", "mismatch");
+        .assert_problem(422, "key-reused", "mismatch");
     latch.open();
-    first.response().expect(201, "", "executed");
+    first.response().assert_executed(201);
 }
 
 #[test]
@@ -70,7 +70,9 @@ fn assert_waiter_limit(proxy: &Proxy, upstream: &Upstream, latch: &Latch, limit:
         waiting.retain_mut(|client| {
             let silent = client.is_silent_for(Duration::from_millis(5));
             if !silent {
-                client.response().expect(409, "in-progress", "in-progress");
+                client
+                    .response()
+                    .assert_problem(409, "in-progress", "in-progress");
                 rejected += 1;
             }
             silent
@@ -83,9 +85,9 @@ fn assert_waiter_limit(proxy: &Proxy, upstream: &Upstream, latch: &Latch, limit:
     );
     assert_eq!((waiting.len(), rejected), (limit, 5));
     latch.open();
-    first.response().expect(201, "", "executed");
+    first.response().assert_executed(201);
     for client in &mut waiting {
-        client.response().expect(201, "", "replayed");
+        client.response().assert_replayed(201);
     }
     assert_eq!(upstream.executions("k1"), 1);
 }
@@ -102,14 +104,14 @@ fn disconnected_waiter_frees_its_slot() {
     proxy.wait_for_waiters(1);
     proxy
         .send(&Req::pay("k1"))
-        .expect(409, "in-progress", "in-progress");
+        .assert_problem(409, "in-progress", "in-progress");
     disconnecting.reset();
     proxy.wait_for_waiters(0);
     let mut waiter = Req::pay("k1").begin(proxy.address());
     proxy.wait_for_waiters(1);
     latch.open();
-    first.response().expect(201, "", "executed");
-    waiter.response().expect(201, "", "replayed");
+    first.response().assert_executed(201);
+    waiter.response().assert_replayed(201);
 }
 
 #[test]
