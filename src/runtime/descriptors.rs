@@ -3,7 +3,7 @@
 //! No connection can then be opened or accepted, whatever the state of the API and the store. Much
 //! of what follows no longer has the system's error, such as an address that its health check has
 //! marked down. The code that opens sockets therefore reports here, and the log and the report ask.
-//! The answer only chooses words, and no decision about a record depends on it.
+//! The store asks too, so that a shortage cannot cause a bypass.
 
 use std::{
     io,

@@ -19,8 +19,9 @@ use super::{
     Store, StoreError,
     backend::{Change, Part, When, Written},
     checks::{suspension::SuspendReason, usage::MIN_ESTIMATED_BYTES},
+    error::BusyReason,
 };
-use crate::telemetry::metrics::StoreOp;
+use crate::{runtime::descriptors, telemetry::metrics::StoreOp};
 
 /// Deletes a row without leaving a tombstone.
 const PURGE: Change<'static> = Change {
@@ -137,12 +138,18 @@ impl Store {
         result
     }
 
-    /// Replaces [`StoreError::Unreachable`] with a suspension if the request must not be forwarded
+    /// Replaces [`StoreError::Unreachable`] with another error if the request must not be forwarded
     /// unprotected. `Unreachable` is the only error after which `store_down = "bypass"` does that.
     fn prevent_unsafe_bypass(&self, error: StoreError) -> StoreError {
         let StoreError::Unreachable(_) = error else {
             return error;
         };
+
+        // Without a descriptor, a store that works cannot be reached either, and any client can use
+        // up the descriptors.
+        if descriptors::are_exhausted() {
+            return StoreError::Busy(BusyReason::NoConnection);
+        }
 
         // A moved store is likely to be shut down, and a bypass would leave no record anywhere. In
         // the other cases, clients may be retrying keys whose records are lost or elsewhere.

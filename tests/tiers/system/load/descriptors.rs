@@ -164,10 +164,11 @@ fn health_checks_name_the_limit() {
 }
 
 #[test]
-fn store_connections_name_the_limit() {
+fn store_connections_name_the_limit_and_are_not_bypassed() {
     for backend in [Backend::postgres(), Backend::redis()] {
         let upstream = api();
-        let (proxy, mut client) = exhausted(&backend.proxy(&upstream));
+        let (proxy, mut client) =
+            exhausted(&backend.proxy(&upstream).defaults("store_down = 'bypass'"));
 
         // A login that was under way can survive the first attempt to disconnect.
         proxy.wait_until("the store's connections are closed", || match &backend {
@@ -178,7 +179,7 @@ fn store_connections_name_the_limit() {
             Backend::Memory | Backend::Embedded => unreachable!(),
         });
 
-        expect_cause(&proxy, &mut client, &Req::pay("new"), "store-unavailable");
+        expect_cause(&proxy, &mut client, &Req::pay("paid"), "store-unavailable");
         assert_eq!(upstream.executions_total(), 1);
     }
 }
