@@ -97,13 +97,13 @@ impl Batcher {
                     if was_queued {
                         // The write was never sent, so it certainly is not applied. It is
                         // reported like any operation that got no connection in time.
-                        return Err(match shared.pool.no_connection_error() {
-                            // The lock has used up the time, and may occupy the connections too.
-                            StoreError::Busy(_) if was_locked => {
-                                StoreError::Busy(BusyReason::Locked)
-                            }
-                            error => error,
-                        });
+                        let error = shared.pool.no_connection_error();
+
+                        // The lock has used up the time, and may occupy the connections too.
+                        if was_locked && let StoreError::Busy(_) = error {
+                            return Err(StoreError::Busy(BusyReason::Locked));
+                        }
+                        return Err(error);
                     }
                     reply.await
                 }
