@@ -91,7 +91,7 @@ impl SuspendReason {
             Self::ConfigUnverified => "the ID settings are not compared with the store's yet",
             Self::DataLoss => "the store may have lost records",
             Self::AddressUnverified => "the store's address is not verified yet",
-            Self::DataUnverified => "a data loss in the store is not ruled out yet",
+            Self::DataUnverified => "the store's data is not verified yet",
             Self::SettingsUnreadable => "the store's ID settings cannot be read",
             Self::Full => "the store is full",
             Self::LowDisk => "the store's disk is nearly full",
