@@ -129,9 +129,11 @@ fn resolved_without_response(backend: &Backend) {
     let upstream = Upstream::start(execute_and_disconnect());
     let proxy = backend.proxy(&upstream).start();
     let request = Req::pay("k1");
+
     proxy
         .send(&request)
         .assert_problem(502, "outcome-unknown", "unknown");
+
     let id = id_of(&single_record(&proxy, "state=unknown"));
     expect_transition(
         resolve(
@@ -150,10 +152,12 @@ fn resolved_without_response(backend: &Backend) {
         response,
         json!({ "stored": false, "status": null, "reason": "resolved" })
     );
+
     // A status without a body is stored as a response.
     proxy
         .send(&Req::pay("k2"))
         .assert_problem(502, "outcome-unknown", "unknown");
+
     let second = id_of(&single_record(&proxy, "state=unknown"));
     let payload = json!({ "executed": true, "status": 204, "reason": "no response body" });
     expect_transition(resolve(&proxy, &second, payload), "unknown", "completed");

@@ -55,6 +55,7 @@ fn truncated_upload(backend: &Backend) {
 fn disconnect_during_execution(backend: &Backend) {
     let (upstream, latch) = Upstream::with_latch();
     let proxy = backend.proxy(&upstream).start();
+
     let first = Req::pay("reset").begin(proxy.address());
     upstream.wait_requests(1);
     first.reset();
@@ -65,6 +66,7 @@ fn disconnect_during_execution(backend: &Backend) {
         .send_data(Bytes::from_static(br#"{"amount":1}"#), true)
         .unwrap();
     upstream.wait_requests(2);
+
     H2Client::reset(&mut stream, Reason::CANCEL);
     h2.round_trip();
     for key in ["reset", "h2"] {
@@ -72,10 +74,12 @@ fn disconnect_during_execution(backend: &Backend) {
             .send(&Req::pay(key))
             .assert_problem(409, "in-progress", "in-progress");
     }
+
     assert!(
         (0..upstream.connections()).all(|index| !upstream.is_closed(index)),
         "upstream connections must stay open"
     );
+
     latch.open();
     for key in ["reset", "h2"] {
         proxy

@@ -28,8 +28,10 @@ fn compressed_round_trip(backend: &Backend) {
         );
     }));
     let proxy = backend.proxy(&upstream).start();
+
     let first = proxy.send(&Req::pay("k1"));
     assert!(first.assert_executed(200).text() == payments);
+
     let replay = proxy.send(&Req::pay("k1"));
     assert!(replay.assert_replayed(200).text() == payments);
     assert_eq!(

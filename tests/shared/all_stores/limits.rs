@@ -40,8 +40,10 @@ fn replay_over_memory_limit(backend: &Backend) {
         .proxy(&upstream)
         .set("limits", "body_memory = \"1MiB\"")
         .start();
+
     proxy.send(&Req::pay("large")).assert_executed(201);
     proxy.wait_until("body memory is released", || body_memory(&proxy) == 0.0);
+
     let mut blocked = Req::pay("held")
         .body(vec![b'x'; 800_000])
         .begin(proxy.address());
@@ -49,13 +51,16 @@ fn replay_over_memory_limit(backend: &Backend) {
     let rejected = proxy.send(&Req::pay("large"));
     rejected.assert_problem(503, "overloaded", "not-executed");
     assert!(rejected.has_header("retry-after"));
+
     // A mismatch does not load the stored response, so it needs no memory.
     proxy
         .send(&Req::pay("large").body("{}"))
         .assert_problem(422, "key-reused", "mismatch");
+
     latch.open();
     blocked.response().assert_executed(201);
     proxy.wait_until("body memory is released", || body_memory(&proxy) == 0.0);
+
     assert_eq!(
         proxy
             .send(&Req::pay("large"))
@@ -76,8 +81,10 @@ fn takeover_over_memory_limit(backend: &Backend) {
         .set("limits", "body_memory = \"1MiB\"")
         .defaults("unknown = \"retry\"")
         .start();
+
     proxy.send(&Req::pay("large")).assert_marked(502, "unknown");
     proxy.wait_until("body memory is released", || body_memory(&proxy) == 0.0);
+
     let mut blocked = Req::pay("held")
         .body(vec![b'x'; 800_000])
         .begin(proxy.address());
@@ -85,9 +92,11 @@ fn takeover_over_memory_limit(backend: &Backend) {
     proxy
         .send(&Req::pay("large"))
         .assert_problem(503, "overloaded", "not-executed");
+
     latch.open();
     blocked.response().assert_executed(201);
     proxy.wait_until("body memory is released", || body_memory(&proxy) == 0.0);
+
     // A takeover keeps the previous record in memory in case it has to be restored.
     let (latch, release) = (Latch::new(), Latch::new());
     let (arrived, script_release) = (latch.clone(), release.clone());
@@ -101,6 +110,7 @@ fn takeover_over_memory_limit(backend: &Backend) {
     proxy.wait_until("the previous response is counted", || {
         body_memory(&proxy) >= 600_000.0
     });
+
     release.open();
     retry.response().assert_executed(201);
     proxy.wait_until("body memory is released", || body_memory(&proxy) == 0.0);
@@ -119,6 +129,7 @@ fn route_execution_limit(backend: &Backend) {
         .defaults("max_executions = 1")
         .route("name = \"other\"\npath = \"/other\"")
         .start();
+
     proxy.send(&Req::pay("known")).assert_executed(201);
     let script_latch = latch.clone();
     upstream.set_script(Script::on_request(move |exchange| {
@@ -132,6 +143,7 @@ fn route_execution_limit(backend: &Backend) {
         rejected.assert_problem(503, "overloaded", "not-executed");
         assert!(rejected.has_header("retry-after"));
     }
+
     // Retries are not new executions.
     proxy.send(&Req::pay("known")).assert_replayed(201);
     proxy
@@ -140,16 +152,19 @@ fn route_execution_limit(backend: &Backend) {
     proxy
         .send(&Req::pay("running"))
         .assert_problem(409, "in-progress", "in-progress");
+
     // The limit is per route.
     let mut other = Req::post("/other")
         .auth("a")
         .key("other")
         .begin(proxy.address());
     latch.wait_for_waiters(2);
+
     latch.open();
     for client in [&mut running, &mut other] {
         client.response().assert_executed(201);
     }
+
     proxy.send(&Req::pay("beyond")).assert_executed(201);
     assert_eq!(
         (
@@ -174,6 +189,7 @@ fn execution_limit_under_contention(backend: &Backend) {
         .defaults("max_executions = 3")
         .start();
     let address = proxy.address().clone();
+
     let sending = crate::support::client::in_background(move || {
         parallel(CLIENTS, |index| {
             (index, Req::pay(&format!("k{index}")).send(&address))
@@ -183,6 +199,7 @@ fn execution_limit_under_contention(backend: &Backend) {
     proxy.wait_until("the other requests are rejected", || {
         proxy.log_count("\"status\":503") >= CLIENTS - 3
     });
+
     latch.open();
     let responses = sending.join().unwrap();
     let executed = responses
@@ -190,6 +207,7 @@ fn execution_limit_under_contention(backend: &Backend) {
         .filter(|(_, response)| response.idempotency_status() == "executed")
         .count();
     assert_eq!(executed, 3, "{responses:?}");
+
     for (index, response) in responses {
         if response.idempotency_status() != "executed" {
             response.assert_problem(503, "overloaded", "not-executed");
@@ -209,6 +227,7 @@ fn new_key_rate_limit(backend: &Backend) {
         .set("limits", "new_keys_per_caller = 1")
         .start();
     let key = |index: usize| Req::pay(&format!("k{index}"));
+
     proxy.send(&key(0)).assert_executed(201);
     let responses = parallel(30, |index| proxy.send(&key(index + 1)));
     let rejected: Vec<_> = responses
@@ -221,6 +240,7 @@ fn new_key_rate_limit(backend: &Backend) {
         "only {} of 30 were rejected",
         rejected.len()
     );
+
     for response in &rejected {
         response.assert_problem(503, "overloaded", "not-executed");
         assert!(response.has_header("retry-after"));
@@ -230,6 +250,7 @@ fn new_key_rate_limit(backend: &Backend) {
         31 - rejected.len(),
         "rejected requests must not execute"
     );
+
     // An empty token bucket does not affect replays, mismatches or other callers.
     let mut rate_limited = 0;
     for round in 0..20 {
@@ -246,6 +267,7 @@ fn new_key_rate_limit(backend: &Backend) {
         rate_limited >= 10,
         "only {rate_limited} of 20 new keys were rejected"
     );
+
     // A rejected key executes once the bucket has refilled.
     let first = responses
         .iter()

@@ -114,6 +114,7 @@ fn status_in_store(backend: &Backend) {
 
 fn status_in_release(backend: &Backend) {
     let (upstream, proxy) = start_with_status_upstream(backend);
+
     let statuses = [
         307, 308, 401, 403, 404, 405, 407, 409, 411, 412, 413, 414, 415, 417, 419, 421, 423, 425,
         426, 428, 429, 431, 521, 523, 525, 526,

@@ -82,6 +82,7 @@ fn found_not_executed(backend: &Backend) {
         .route("name = \"patient\"\npath = \"/patient\"\nprobe = { settle = \"1h\" }")
         .start();
     let (request, unsettled) = (Req::pay("k1"), Req::post("/patient").auth("a").key("k2"));
+
     let started = Instant::now();
     proxy
         .send(&request)
@@ -89,6 +90,7 @@ fn found_not_executed(backend: &Backend) {
     proxy
         .send(&unsettled)
         .assert_problem(502, "outcome-unknown", "unknown");
+
     // Before `settle` elapses, a 404 may only mean that the operation is still running.
     for _ in 0..2 {
         let response = proxy.send(&unsettled);
@@ -100,6 +102,7 @@ fn found_not_executed(backend: &Backend) {
         4,
         "each retry should probe for both spellings of its quoted key"
     );
+
     upstream.set_script(by_method(pay, not_found));
     let second = proxy.send_until_not(&request, "outcome-unknown");
     second.assert_executed(201);
@@ -108,6 +111,7 @@ fn found_not_executed(backend: &Backend) {
         "executed again after {:?}",
         started.elapsed()
     );
+
     proxy.send(&request).assert_replayed(201);
     proxy
         .send(&unsettled)
@@ -292,13 +296,16 @@ fn crash_during_probe(backend: &Backend) {
     }));
     let mut proxy = with_probe(backend.proxy(&upstream), "0s").start();
     let request = Req::pay("k1");
+
     proxy
         .send(&request)
         .assert_problem(502, "outcome-unknown", "unknown");
+
     let mut client = request.begin(proxy.address());
     latch.wait_for_waiters(1);
     proxy.kill_9();
     assert!(client.try_response_to("POST").is_none());
+
     latch.open();
     proxy.restart();
     let found = proxy.send(&request);

@@ -115,16 +115,19 @@ fn dry_run_listing(backend: &Backend) {
         .proxy(&upstream)
         .defaults("reference = ['key']")
         .start();
+
     for number in 0..140 {
         proxy
             .send(&Req::pay(&format!("order-{number}")))
             .assert_executed(201);
     }
+
     let output = purge(&proxy, "--newer-than 1h --dry-run");
     let rows = output
         .lines()
         .filter(|line| line.contains("  201  ") && line.contains("key=\"order-"));
     assert_eq!(rows.count(), 140, "{output}");
+
     proxy.send(&Req::pay("order-0")).assert_replayed(201);
     assert_eq!(upstream.executions_total(), 140);
 }

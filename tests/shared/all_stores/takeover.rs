@@ -48,25 +48,30 @@ fn rejected_by_upstream(backend: &Backend) {
         .defaults("unknown = \"retry\"")
         .start();
     let request = Req::pay("k1");
+
     proxy
         .send(&request)
         .assert_problem(502, "outcome-unknown", "unknown");
+
     let since = unknown_record(&proxy)["since"].clone();
     for _ in 0..2 {
         upstream.set_script(respond_with(429, "not now"));
         proxy.send(&request).assert_released(429);
+
         let record = unknown_record(&proxy);
         assert_eq!(
             (&record["unknown_reason"], &record["since"]),
             (&json!("response_lost"), &since),
             "{record}"
         );
+
         upstream.set_script(Script::pay());
         proxy
             .send(&request.clone().body("another"))
             .assert_problem(422, "key-reused", "mismatch");
         assert_eq!(upstream.executions("k1"), 1);
     }
+
     proxy.send(&request).assert_executed(201);
     proxy.send(&request).assert_replayed(201);
     assert_eq!(upstream.executions("k1"), 2);
@@ -102,11 +107,14 @@ fn reload_to_hold(backend: &Backend) {
         .defaults("unknown = \"retry\"")
         .start();
     let request = Req::pay("k1");
+
     proxy
         .send(&request)
         .assert_problem(502, "outcome-unknown", "unknown");
+
     upstream.set_script(respond_with(409, "busy"));
     proxy.send(&request).assert_released(409);
+
     let config = proxy
         .config
         .toml()
@@ -114,6 +122,7 @@ fn reload_to_hold(backend: &Backend) {
     std::fs::write(proxy.config.file(), config).unwrap();
     proxy.sighup();
     proxy.wait_event("reloaded");
+
     upstream.set_script(Script::pay());
     proxy
         .send(&request)

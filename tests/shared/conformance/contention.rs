@@ -88,6 +88,7 @@ async fn one_of_many_concurrent_takeovers_succeeds(store: Instances) {
                 .swap(&old.id, Expect::HeldBy(old.token), &mark_unknown(&old))
                 .await,
         );
+
         let claims = (1..=CONTENDERS)
             .map(|owner| {
                 (
@@ -110,6 +111,7 @@ async fn completion_and_takeover_are_mutually_exclusive(store: Instances) {
                 .swap(&old.id, Expect::HeldBy(old.token), &mark_unknown(&old))
                 .await,
         );
+
         let swaps = vec![
             (old.id, Expect::HeldBy(old.token), complete(&old, "late")),
             (old.id, Expect::OutcomeUnknown(old.token), new.acquire()),
@@ -130,6 +132,7 @@ async fn completion_and_takeover_are_mutually_exclusive(store: Instances) {
 
 async fn concurrent_writes_to_many_records_are_all_stored(store: Instances) {
     const RECORDS: u64 = 600;
+
     let claims = (0..RECORDS)
         .map(|number| {
             (
@@ -145,6 +148,7 @@ async fn concurrent_writes_to_many_records_are_all_stored(store: Instances) {
             .iter()
             .all(|swapped| *swapped == SwapResult::Applied)
     );
+
     let completions = (0..RECORDS)
         .map(|number| {
             let mine = claim(number, 1);
@@ -161,6 +165,7 @@ async fn concurrent_writes_to_many_records_are_all_stored(store: Instances) {
             .iter()
             .all(|swapped| *swapped == SwapResult::Applied)
     );
+
     for number in 0..RECORDS {
         let stored = store.read(&record_id(number)).await.unwrap().unwrap();
         assert_eq!(

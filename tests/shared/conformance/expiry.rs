@@ -39,10 +39,12 @@ async fn expired_lease_is_unknown_and_not_free(store: Instances) {
     let (old, new) = (short_lease_claim(1, 1), claim(1, 2));
     expect_applied(store.swap(&old.id, Expect::Absent, &old.acquire()).await);
     wait_for_lease_expiry(&store, &old).await;
+
     let stored =
         expect_conflict(store.swap(&new.id, Expect::Absent, &new.acquire()).await).unwrap();
     assert_eq!(stored.record, old.record(State::Claimed));
     assert!(stored.is_outcome_unknown());
+
     expect_applied(
         store
             .swap(&new.id, Expect::OutcomeUnknown(old.token), &new.acquire())
@@ -58,9 +60,11 @@ async fn expired_lease_is_unknown_and_not_free(store: Instances) {
 
 async fn settle_delay_starts_at_lease_expiry(store: Instances) {
     let settle = Duration::from_millis(300);
+
     let (old, new) = (short_lease_claim(1, 1), claim(1, 2));
     expect_applied(store.swap(&old.id, Expect::Absent, &old.acquire()).await);
     wait_for_lease_expiry(&store, &old).await;
+
     let take_over = async || {
         store
             .swap(
@@ -91,8 +95,10 @@ async fn settle_delay_starts_at_lease_expiry(store: Instances) {
 
 async fn owner_can_complete_after_lease_expiry(store: Instances) {
     let mine = short_lease_claim(1, 1);
+
     expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
     wait_for_lease_expiry(&store, &mine).await;
+
     expect_applied(
         store
             .swap(
@@ -102,6 +108,7 @@ async fn owner_can_complete_after_lease_expiry(store: Instances) {
             )
             .await,
     );
+
     let stored = store.read(&mine.id).await.unwrap().unwrap();
     assert_eq!(
         stored.record.state,
@@ -112,8 +119,10 @@ async fn owner_can_complete_after_lease_expiry(store: Instances) {
 
 async fn expired_lease_cannot_be_renewed(store: Instances) {
     let mine = short_lease_claim(1, 1);
+
     expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
     wait_for_lease_expiry(&store, &mine).await;
+
     assert!(
         expect_conflict(
             store
@@ -135,6 +144,7 @@ async fn renewed_lease_does_not_expire(store: Instances) {
         let started = std::time::Instant::now();
         let mut last_sent = started;
         expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
+
         while last_sent - started < lease * 5 / 4 {
             tokio::time::sleep(lease / 20).await;
             let previous = std::mem::replace(&mut last_sent, std::time::Instant::now());
@@ -155,8 +165,10 @@ async fn renewed_lease_does_not_expire(store: Instances) {
 
 async fn lease_expiry_is_recorded_once(store: Instances) {
     let mine = short_lease_claim(1, 1);
+
     expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
     wait_for_lease_expiry(&store, &mine).await;
+
     let mark_expired = || Write::MarkUnknown(mine.record(State::Claimed).with_lease_expired());
     expect_applied(
         store
@@ -167,6 +179,7 @@ async fn lease_expiry_is_recorded_once(store: Instances) {
             )
             .await,
     );
+
     let stored = expect_conflict(
         store
             .swap(
@@ -191,6 +204,7 @@ async fn record_is_deleted_after_retention(store: Instances) {
         let mut mine = claim(number, 1);
         mine.request.retention = Duration::from_millis(500);
         expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
+
         // On a slow machine the claim may already have expired, in which case the write recreates
         // it.
         let assert_written = |swapped| {
@@ -216,6 +230,7 @@ async fn record_is_deleted_after_retention(store: Instances) {
                     .await,
             ),
         }
+
         poll_until(async || store.read(&mine.id).await.unwrap().is_none().then_some(())).await;
         let next = claim(number, 2);
         expect_applied(store.swap(&next.id, Expect::Absent, &next.acquire()).await);
@@ -239,6 +254,7 @@ async fn assert_retention_not_extended(
         let mut mine = claim(number, 1);
         mine.request.retention = retention;
         expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
+
         if store
             .swap(
                 &mine.id,
@@ -258,6 +274,7 @@ async fn assert_retention_not_extended(
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
+
         // If the last access had reset the retention, the record would exist for another half
         // period.
         tokio::time::sleep_until(completed + retention + Duration::from_millis(20)).await;
@@ -302,6 +319,7 @@ async fn completion_restarts_retention(store: Instances) {
             .swap(&short.id, Expect::Absent, &short.acquire())
             .await,
     );
+
     // On a slow machine the claim may already have expired, in which case the completion recreates
     // it.
     let swapped = store
@@ -316,6 +334,7 @@ async fn completion_restarts_retention(store: Instances) {
         swapped,
         SwapResult::Applied | SwapResult::Recreated
     ));
+
     tokio::time::sleep(Duration::from_millis(300)).await;
     let stored = store.read(&long.id).await.unwrap().unwrap();
     assert_eq!(

@@ -76,6 +76,7 @@ async fn each_record_is_listed_once_during_inserts(store: Instances) {
     })
     .await;
     assert!(next > 10_100, "pages of 50");
+
     let mut times: BTreeMap<RecordId, usize> = BTreeMap::new();
     for entry in &records {
         *times.entry(entry.id).or_default() += 1;
@@ -87,6 +88,7 @@ async fn each_record_is_listed_once_during_inserts(store: Instances) {
             "record {number}"
         );
     }
+
     for number in 10_000..next {
         assert!(
             times
@@ -109,6 +111,7 @@ async fn page_size_is_limited(store: Instances) {
             "pages of {limit}"
         );
     }
+
     for limit in [501, usize::MAX] {
         let page = store
             .list(Selection::All, &Cursor::Start, limit)

@@ -110,6 +110,7 @@ async fn random_swaps_match_the_model(store: Instances) {
         .unwrap()
         .as_nanos() as u64
         | 1;
+
     println!("seed: {seed}");
     let mut random = Random(seed);
     let mut slots: HashMap<RecordId, RecordSlot> = HashMap::new();
@@ -128,6 +129,7 @@ async fn random_swaps_match_the_model(store: Instances) {
             comparable(&expected),
             "step {step} of seed {seed}: {expect:?} {write:?}"
         );
+
         coverage[match &expected {
             SwapResult::Applied => 0,
             SwapResult::Recreated => 1,
@@ -140,6 +142,7 @@ async fn random_swaps_match_the_model(store: Instances) {
                 State::Unknown { .. } => 5,
             },
         }] += 1;
+
         tokio::time::sleep(STEP_DELAY).await;
         let later = StoreTime(now.0 + HOUR / 2);
         let stored = store.read(&id).await.unwrap();
@@ -154,6 +157,7 @@ async fn random_swaps_match_the_model(store: Instances) {
             "after step {step} of seed {seed}: {expect:?} {write:?}"
         );
     }
+
     assert!(
         coverage.iter().all(|&count| count > 0),
         "seed {seed} did not produce every kind of result: {coverage:?}"

@@ -57,8 +57,10 @@ async fn assert_not_recreated(holder: &Store, claim: &Claim) {
 async fn holder_does_not_recreate_a_released_claim(store: Instances) {
     let ([holder, operator], mine) = (store.both(), claim(1, 1));
     expect_applied(holder.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
+
     force_release(operator, &mine).await;
     assert_not_recreated(holder, &mine).await;
+
     // A late response is the real outcome, so it is still stored.
     let late = holder
         .swap(
@@ -103,6 +105,7 @@ async fn holder_does_not_recreate_a_claim_that_was_taken_over(store: Instances) 
             .swap(&old.id, Expect::HeldBy(old.token), &mark_unknown(&old))
             .await,
     );
+
     expect_applied(
         other
             .swap(&new.id, Expect::OutcomeUnknown(old.token), &new.acquire())
@@ -114,6 +117,7 @@ async fn holder_does_not_recreate_a_claim_that_was_taken_over(store: Instances) 
             .await,
     );
     assert_not_recreated(holder, &old).await;
+
     // The tombstone is for that token only.
     assert_eq!(
         other
@@ -152,6 +156,7 @@ async fn refused_release_leaves_no_tombstone(store: Instances) {
             .await,
     )
     .unwrap();
+
     expect_applied(
         holder
             .swap(&mine.id, Expect::HeldBy(mine.token), &Write::Delete)
@@ -168,6 +173,7 @@ async fn refused_release_leaves_no_tombstone(store: Instances) {
 
 async fn release_and_renewal_are_mutually_exclusive(store: Instances) {
     let [holder, operator] = store.both();
+
     for mine in (0..100).map(|number| claim(number, 1)) {
         expect_applied(holder.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
         let (held, renewal) = (Expect::HeldBy(mine.token), mine.renew());
@@ -189,6 +195,7 @@ async fn release_and_renewal_are_mutually_exclusive(store: Instances) {
 async fn purge_deletes_only_the_completed_record_with_its_token(store: Instances) {
     let mine = claim(1, 1);
     assert!(!store.purge(&mine.id, mine.token).await.unwrap());
+
     for (expect, write) in [
         (Expect::Absent, mine.acquire()),
         (Expect::HeldBy(mine.token), mark_unknown(&mine)),
@@ -199,6 +206,7 @@ async fn purge_deletes_only_the_completed_record_with_its_token(store: Instances
             "{write:?}"
         );
     }
+
     expect_applied(
         store
             .swap(
@@ -255,5 +263,6 @@ async fn suite_fails_a_backend_that_does_not_share_tombstones() {
             })
         })
     };
+
     holder_does_not_recreate_a_released_claim(Instances::new(instance(), instance())).await;
 }

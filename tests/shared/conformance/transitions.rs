@@ -84,6 +84,7 @@ async fn second_claim_returns_the_existing_record(store: Instances) {
         expect_conflict(swap(&store, &second, Expect::Absent, second.acquire()).await).unwrap();
     assert_eq!(stored.record, first.record(State::Claimed));
     assert!(stored.idle < Duration::from_secs(60));
+
     expect_applied(
         swap(
             &store,
@@ -93,6 +94,7 @@ async fn second_claim_returns_the_existing_record(store: Instances) {
         )
         .await,
     );
+
     let stored =
         expect_conflict(swap(&store, &second, Expect::Absent, second.acquire()).await).unwrap();
     assert_eq!(
@@ -113,6 +115,7 @@ async fn claim_on_completed_record_returns_its_age(store: Instances) {
         )
         .await,
     );
+
     tokio::time::sleep(Duration::from_millis(100)).await;
     let stored =
         expect_conflict(swap(&store, &second, Expect::Absent, second.acquire()).await).unwrap();
@@ -147,6 +150,7 @@ async fn response_is_stored_exactly(store: Instances) {
             )
             .await,
         );
+
         // The response is guaranteed only for a matching fingerprint. A store may omit it on a
         // mismatch.
         let again = Claim {
@@ -159,6 +163,7 @@ async fn response_is_stored_exactly(store: Instances) {
             stored.record == mine.record(State::Completed(stored_response(body))),
             "response of {length} bytes"
         );
+
         let other = claim(number, 2);
         let stored = expect_conflict(swap(&store, &other, Expect::Absent, other.acquire()).await)
             .unwrap()
@@ -187,6 +192,7 @@ async fn repeated_completion_changes_nothing(store: Instances) {
         )
         .await,
     );
+
     expect_applied(
         swap(
             &store,
@@ -200,6 +206,7 @@ async fn repeated_completion_changes_nothing(store: Instances) {
         state(&store, &mine).await,
         Some(State::Completed(stored_response("first")))
     );
+
     // Other delayed writes by the owner change nothing either.
     for late in [mine.renew(), mark_unknown(&mine), Write::Delete] {
         let stored =
@@ -235,6 +242,7 @@ async fn only_the_owner_can_change_an_active_claim(store: Instances) {
             );
         }
     }
+
     // An active claim cannot be treated as unknown, even with the right token.
     for write in [
         other.acquire(),
@@ -245,6 +253,7 @@ async fn only_the_owner_can_change_an_active_claim(store: Instances) {
         expect_conflict(swap(&store, &other, Expect::OutcomeUnknown(mine.token), write).await)
             .unwrap();
     }
+
     expect_applied(swap(&store, &mine, Expect::HeldBy(mine.token), mine.renew()).await);
     assert_eq!(state(&store, &mine).await, Some(State::Claimed));
 }
@@ -254,11 +263,13 @@ async fn release_deletes_the_record(store: Instances) {
     insert_claim(&store, &mine).await;
     expect_applied(swap(&store, &mine, Expect::HeldBy(mine.token), Write::Delete).await);
     assert_eq!(state(&store, &mine).await, None);
+
     // A repeated release is rejected and does not affect a later claim.
     assert_eq!(
         expect_conflict(swap(&store, &mine, Expect::HeldBy(mine.token), Write::Delete).await),
         None
     );
+
     insert_claim(&store, &next).await;
     let stored =
         expect_conflict(swap(&store, &mine, Expect::HeldBy(mine.token), Write::Delete).await)
@@ -290,6 +301,7 @@ async fn only_an_operator_can_delete_a_completed_record(store: Instances) {
     )
     .unwrap();
     expect_conflict(swap(&store, &mine, Expect::AnyState(token(9)), Write::Delete).await).unwrap();
+
     for write in [
         mine.acquire(),
         mine.renew(),
@@ -298,6 +310,7 @@ async fn only_an_operator_can_delete_a_completed_record(store: Instances) {
     ] {
         expect_conflict(swap(&store, &mine, Expect::AnyState(mine.token), write).await).unwrap();
     }
+
     expect_applied(swap(&store, &mine, Expect::AnyState(mine.token), Write::Delete).await);
     assert_eq!(state(&store, &mine).await, None);
 }
@@ -338,6 +351,7 @@ async fn valid_record_is_not_deleted_as_unreadable(store: Instances) {
             None
         );
     }
+
     insert_claim(&store, &mine).await;
     expect_conflict(swap(&store, &mine, Expect::Unreadable, Write::Delete).await).unwrap();
     expect_applied(
@@ -371,6 +385,7 @@ async fn unknown_record_stores_the_upstream_response(store: Instances) {
         response: Some(upstream_response.clone()),
     });
     expect_applied(swap(&store, &mine, Expect::HeldBy(mine.token), write).await);
+
     let stored =
         expect_conflict(swap(&store, &claim(1, 2), Expect::Absent, claim(1, 2).acquire()).await)
             .unwrap();
@@ -427,6 +442,7 @@ async fn takeover_fences_out_the_previous_owner(store: Instances) {
         )
         .await,
     );
+
     for late in [
         old.renew(),
         complete(&old, "late"),
@@ -437,6 +453,7 @@ async fn takeover_fences_out_the_previous_owner(store: Instances) {
             expect_conflict(swap(&store, &old, Expect::HeldBy(old.token), late).await).unwrap();
         assert_eq!(stored.record, new.record(State::Claimed));
     }
+
     // The same record cannot be taken over twice.
     expect_conflict(
         swap(
@@ -486,6 +503,7 @@ async fn takeover_waits_for_the_settle_delay(store: Instances) {
         .await,
     )
     .unwrap();
+
     for other in [
         old.renew(),
         complete(&old, "x"),
@@ -503,6 +521,7 @@ async fn takeover_waits_for_the_settle_delay(store: Instances) {
         )
         .unwrap();
     }
+
     expect_applied(
         swap(
             &store,
@@ -522,6 +541,7 @@ async fn takeover_waits_for_the_settle_delay(store: Instances) {
         .await,
     )
     .unwrap();
+
     // Active claims and completed records are never taken over.
     expect_conflict(
         swap(
@@ -533,6 +553,7 @@ async fn takeover_waits_for_the_settle_delay(store: Instances) {
         .await,
     )
     .unwrap();
+
     expect_applied(
         swap(
             &store,
@@ -567,6 +588,7 @@ async fn released_takeover_restores_the_unknown_record(store: Instances) {
         response: Some(upstream_response.clone()),
     });
     expect_applied(swap(&store, &old, Expect::HeldBy(old.token), write).await);
+
     let previous = store.read(&old.id).await.unwrap().unwrap().record;
     let new = Claim {
         previous: Some(Box::new(previous.clone())),
@@ -581,6 +603,7 @@ async fn released_takeover_restores_the_unknown_record(store: Instances) {
         )
         .await,
     );
+
     // Only the new owner can restore the previous record.
     for expect in [
         Expect::HeldBy(old.token),
@@ -590,6 +613,7 @@ async fn released_takeover_restores_the_unknown_record(store: Instances) {
     ] {
         expect_conflict(swap(&store, &new, expect, new.release()).await).unwrap();
     }
+
     expect_applied(
         swap(
             &store,
@@ -599,9 +623,11 @@ async fn released_takeover_restores_the_unknown_record(store: Instances) {
         )
         .await,
     );
+
     let stored = store.read(&old.id).await.unwrap().unwrap();
     assert_eq!(stored.record, previous);
     assert!(stored.is_outcome_unknown() && stored.idle < Duration::from_secs(60));
+
     // A repeated restore is rejected, and the returned record shows that the first one applied.
     let stored =
         expect_conflict(swap(&store, &new, Expect::HeldBy(new.token), new.release()).await)
@@ -616,6 +642,7 @@ async fn released_takeover_restores_the_unknown_record(store: Instances) {
         )
         .await,
     );
+
     let stored =
         expect_conflict(swap(&store, &new, Expect::HeldBy(new.token), new.release()).await)
             .unwrap();
@@ -623,6 +650,7 @@ async fn released_takeover_restores_the_unknown_record(store: Instances) {
         stored.record.state,
         State::Completed(stored_response("late"))
     );
+
     // A restore does not recreate a deleted record.
     expect_applied(swap(&store, &old, Expect::AnyState(old.token), Write::Delete).await);
     assert_eq!(
@@ -686,6 +714,7 @@ async fn only_a_claim_or_its_owner_creates_a_record(store: Instances) {
             Write::Delete,
         ]
     };
+
     for expect in [
         Expect::OutcomeUnknown(mine.token),
         Expect::AnyState(mine.token),
@@ -697,12 +726,14 @@ async fn only_a_claim_or_its_owner_creates_a_record(store: Instances) {
             );
         }
     }
+
     for write in writes().into_iter().skip(1) {
         assert_eq!(
             expect_conflict(swap(&store, &mine, Expect::Absent, write).await),
             None
         );
     }
+
     assert_eq!(
         expect_conflict(swap(&store, &mine, Expect::HeldBy(mine.token), mine.acquire()).await),
         None
@@ -725,6 +756,7 @@ async fn records_are_independent(store: Instances) {
             .await,
         );
     }
+
     for number in 0..40 {
         let expected = (number % 2 == 1).then_some(State::Claimed);
         assert_eq!(
@@ -746,6 +778,7 @@ async fn all_record_states_round_trip(store: Instances) {
         reason,
         response: None,
     };
+
     let states = [
         State::Completed(not_stored(NotStored::TooLarge)),
         State::Completed(not_stored(NotStored::Streamed)),
@@ -758,6 +791,7 @@ async fn all_record_states_round_trip(store: Instances) {
         unknown(UnknownReason::Shutdown),
         unknown(UnknownReason::InternalError),
     ];
+
     for (number, expected) in (0..).zip(states) {
         let mine = claim(number, 1);
         insert_claim(&store, &mine).await;

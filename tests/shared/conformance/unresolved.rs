@@ -50,6 +50,7 @@ async fn index_follows_every_transition(store: Instances) {
             "{step}"
         );
     }
+
     let mut brief = claim(2, 1);
     brief.request.retention = Duration::from_millis(20);
     acquire(&store, &brief).await;

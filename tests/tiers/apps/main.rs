@@ -331,6 +331,7 @@ fn search_that_lags_and_loses_writes_is_reported_and_causes_no_duplicate() {
             "{BANK_ROUTE}probe.path = '/search?reference={{stamp}}'\nprobe.settle = '{settle}'"
         );
         let deployment = Deployment::start(Bank::start(), Some(&route));
+
         new_transfer("bob")
             .key("first")
             .send(&deployment.address)
@@ -343,6 +344,7 @@ fn search_that_lags_and_loses_writes_is_reported_and_causes_no_duplicate() {
             .as_ref()
             .unwrap()
             .wait_log_text("probe missed an operation");
+
         assert_eq!(
             deployment
                 .faults

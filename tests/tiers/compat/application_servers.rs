@@ -263,6 +263,7 @@ fn tomcat() {
         for directory in ["conf", "logs", "temp", "webapps/ROOT/WEB-INF"] {
             fs::create_dir_all(base.join(directory)).unwrap();
         }
+
         // The connector is that of the stock `server.xml`.
         let server = format!(
             r#"<Server port="-1"><Service name="Catalina">
@@ -280,6 +281,7 @@ fn tomcat() {
         )
         .unwrap();
         let mut tomcat = tools::command("/usr/share/tomcat10/bin/catalina.sh");
+
         // These options shorten startup.
         let options =
             "-XX:TieredStopAtLevel=1 -Dtomcat.util.scan.StandardJarScanFilter.jarsToSkip=*.jar";

@@ -23,6 +23,7 @@ fn a_refreshed_simplejwt_token_does_not_execute_again() {
     let shop = Shop::start();
     let proxy = shop.proxy().start();
     let tokens = shop.log_in("alice");
+
     let refreshed = shop.send(post("/token/refresh", &tokens));
     proxy
         .send(&payment("Bearer", &tokens["access"]))
@@ -31,6 +32,7 @@ fn a_refreshed_simplejwt_token_does_not_execute_again() {
         .send(&payment("Bearer", &refreshed["access"]))
         .assert_problem(409, "caller-changed", "mismatch");
     assert_eq!(shop.executions(), 1);
+
     proxy
         .send(&payment("Bearer", &shop.log_in("bob")["access"]))
         .assert_executed(201);
@@ -48,6 +50,7 @@ fn forward_auth_replays_to_any_valid_credential_of_the_user() {
     let jwt = shop.log_in("alice")["access"].take();
     let rotate =
         || shop.send(post("/token/opaque", &json!({})).auth(jwt.as_str().unwrap()))["token"].take();
+
     let revoked = rotate();
     proxy
         .send(&payment("Token", &rotate()))
@@ -60,6 +63,7 @@ fn forward_auth_replays_to_any_valid_credential_of_the_user() {
         .send(&payment("Token", &revoked))
         .assert_marked(401, "not-executed");
     assert_eq!(shop.executions(), 1);
+
     proxy
         .send(&payment("Bearer", &shop.log_in("bob")["access"]))
         .assert_executed(201);
@@ -89,6 +93,7 @@ fn curl(proxy: &Proxy, path: &str, scheme: &[&str], user: &str) -> Value {
 fn requests_signed_by_curl_do_not_execute_again() {
     let shop = Shop::start();
     let proxy = shop.proxy().defaults("anonymous = \"share\"").start();
+
     for (path, scheme) in [
         ("/", &["--aws-sigv4", "aws:amz:us-east-1:ecs"][..]),
         ("/digest/payments", &["--digest"][..]),
@@ -98,6 +103,7 @@ fn requests_signed_by_curl_do_not_execute_again() {
             curl(&proxy, path, scheme, "alice:secret")["id"],
             format!("pay_{}", before + 1)
         );
+
         // An AWS signature changes once per second.
         thread::sleep(Duration::from_millis(1100));
         assert_eq!(
@@ -120,10 +126,12 @@ fn a_stripe_account_never_gets_the_response_of_another() {
         stripe.pay(&json!({ "url": url, "key": "order-1", "amount": 1, "account": account }))
     };
     let proxy = shop.proxy().start();
+
     assert_eq!(
         ["A", "B", "A"].map(|id| charge(&proxy, id)),
         ["pay_1", "StripeAPIError 409 caller-changed", "pay_1"]
     );
+
     let proxy = shop
         .proxy()
         .defaults(r#"scope = ["header:Authorization", "header:Stripe-Account"]"#)

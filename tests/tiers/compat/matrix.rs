@@ -293,6 +293,7 @@ fn documented_function_keeps_retrying_until_a_probe_recovers() {
     let probe =
         "unknown = 'probe'\nprobe = { path = '/payments/{key}', settle = '0s', verify = false }";
     let proxy = Proxy::builder(&upstream).defaults(probe).start();
+
     let url = format!("http://127.0.0.1:{}", proxy.port());
     let call = json!({ "url": url, "token": "a", "amount": 1, "recipe": recipe("js") });
     assert_eq!(

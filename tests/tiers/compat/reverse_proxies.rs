@@ -179,6 +179,7 @@ fn caddy_resends_a_request_unless_the_key_is_withheld_or_keepalive_is_off() {
             .oncegate()
             .defaults(&format!("key.forward = {forward}"))
             .start();
+
         proxy.send(&Req::get("/connect")).assert_unmarked(204);
         let request = Req::new("POST", "/drop")
             .auth("a")
@@ -190,12 +191,14 @@ fn caddy_resends_a_request_unless_the_key_is_withheld_or_keepalive_is_off() {
             keepalive != "off",
             "connection reuse"
         );
+
         assert_eq!(proxy.send(&request).idempotency_status(), "unknown");
         assert_eq!(
             application.executions_total(),
             executions,
             "key.forward = {forward}"
         );
+
         if forward {
             proxy.wait_log_text("key.forward = false");
         }
@@ -205,12 +208,14 @@ fn caddy_resends_a_request_unless_the_key_is_withheld_or_keepalive_is_off() {
 #[test]
 fn nginx_recipe_releases_the_key_while_the_application_is_stopped() {
     let (first, second) = (application(), application());
+
     first.stop();
     second.stop();
     // With two servers, the third attempt finds both marked as failed.
     for urls in [vec![first.url(), second.url()], vec![first.url()]] {
         let nginx = ReverseProxy::nginx(&urls);
         let proxy = nginx.oncegate().start();
+
         for _ in 0..3 {
             assert_eq!(
                 proxy
@@ -220,6 +225,7 @@ fn nginx_recipe_releases_the_key_while_the_application_is_stopped() {
                 Some("1")
             );
         }
+
         if urls.len() == 1 {
             first.restart();
             proxy.send(&Req::pay("k")).assert_executed(201);
@@ -253,6 +259,7 @@ fn nginx_recipe_holds_the_key_once_the_application_was_reached() {
             .defaults("methods = [\"POST\", \"PUT\"]")
             .start();
         let request = Req::new(method, path).auth("a").key("k");
+
         assert!(
             !proxy
                 .send(&request)
@@ -270,6 +277,7 @@ fn haproxy_recipe_releases_the_key_if_it_cannot_connect() {
     application.stop();
     let haproxy = ReverseProxy::haproxy(&[application.url(), silent.url()]);
     let proxy = haproxy.oncegate().start();
+
     assert_eq!(
         proxy
             .send(&Req::pay("k"))
@@ -277,6 +285,7 @@ fn haproxy_recipe_releases_the_key_if_it_cannot_connect() {
             .header("retry-after"),
         Some("1")
     );
+
     application.restart();
     proxy.send(&Req::pay("k")).assert_executed(201);
     assert_eq!(application.executions_total(), 1);
@@ -290,6 +299,7 @@ fn haproxy_recipe_holds_the_key_once_the_application_was_reached() {
         .oncegate()
         .defaults("methods = [\"POST\", \"PUT\"]")
         .start();
+
     let cases = [
         ("POST", "/drop", 502),
         ("PUT", "/drop", 502),
@@ -304,6 +314,7 @@ fn haproxy_recipe_holds_the_key_once_the_application_was_reached() {
             (status, "unknown"),
             "{method} {path}"
         );
+
         proxy
             .send(&request)
             .assert_problem(409, "outcome-unknown", "unknown");

@@ -18,6 +18,7 @@ fn failpoint_build_warns_in_version_and_log() {
             .contains("built with the `failpoints` feature"),
         "{version:?}"
     );
+
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream)
         .env("ONCEGATE_CRASH_AT", "dispatched:2")
@@ -31,6 +32,7 @@ fn failpoint_build_warns_in_version_and_log() {
 #[test]
 fn invalid_failpoint_is_rejected_at_startup() {
     let upstream = Upstream::payments();
+
     for (variable, value, message) in [
         ("ONCEGATE_CRASH_AT", "nowhere", "unknown failpoint"),
         (

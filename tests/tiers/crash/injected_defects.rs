@@ -170,6 +170,7 @@ fn detects_release_after_timeout() {
         upstream_link.restore();
         scenario.retry_while(OPERATION, 0, IdempotencyStatus::InProgress);
     }
+
     for store in [StoreKind::Embedded, StoreKind::Redis] {
         // With equal timeouts, the first response is sent only after the execution has been
         // aborted.
@@ -197,6 +198,7 @@ fn detects_completion_without_fencing() {
         scenario.finish(first);
         scenario.send_and_wait(OPERATION, 0, 1);
     }
+
     let plan = with_setting(plan(StoreKind::Redis, 2), "defaults", "unknown = \"retry\"");
     let plan = Plan {
         at_most_once: false,
@@ -218,6 +220,7 @@ fn detects_response_sent_before_it_is_stored() {
         scenario.deployment.restart(0);
         scenario.retry_while(OPERATION, 0, IdempotencyStatus::InProgress);
     }
+
     for store in [StoreKind::Embedded, StoreKind::Redis] {
         assert_detected(
             Defect::Store("response-before-record"),
@@ -241,6 +244,7 @@ fn detects_record_id_that_omits_the_caller() {
             0,
         );
     }
+
     // Request bodies contain the caller. Exclude them, or a fingerprint mismatch would hide the
     // defect.
     let plan = with_setting(plan(StoreKind::Embedded, 1), "defaults", IGNORE_BODY);
@@ -258,6 +262,7 @@ fn detects_skipped_fingerprint_check() {
         scenario.send_and_wait(OPERATION, 0, 0);
         scenario.send_and_wait(OPERATION, 1, 0);
     }
+
     // The second request gets a replay instead of 422.
     let rules = [Rule::ForeignResponse, Rule::LostRecord];
     assert_detected(
@@ -278,6 +283,7 @@ fn detects_closed_connection_treated_as_not_sent() {
             config.set("upstream", &url).set("upstream", "http = \"2\"")
         });
     }
+
     fn script(scenario: &mut Scenario<'_>) {
         let operation = scenario.find_operation(Behavior::Close, |reaction| reaction.executes);
         scenario.set_upstream_behavior(Behavior::Close);
@@ -285,11 +291,13 @@ fn detects_closed_connection_treated_as_not_sent() {
         scenario.restore_upstream();
         scenario.send_and_wait(operation, 0, 0);
     }
+
     let rules = [
         Rule::DuplicateExecution,
         Rule::FalseNotExecuted,
         Rule::LostRecord,
     ];
+
     assert_detected(
         Defect::Relay(refuse_after_close),
         &plan(StoreKind::Embedded, 1),
@@ -311,6 +319,7 @@ fn detects_wait_on_the_wrong_connection() {
             .network(0)
             .rewrite_requests(b"*3\r\n$4\r\nWAIT\r\n", script);
     }
+
     fn script(scenario: &mut Scenario<'_>) {
         let replication_link = FaultRelay::start(scenario.with_redis(RedisServer::address));
         let replica = replica_of(replication_link.address().port());
@@ -338,11 +347,13 @@ fn detects_wait_on_the_wrong_connection() {
         scenario.keep([replica, chained_replica]);
         scenario.send_and_wait(OPERATION, 0, 0);
     }
+
     let rules = [
         Rule::DuplicateExecution,
         Rule::DifferentResponse,
         Rule::LostRecord,
     ];
+
     assert_detected(
         Defect::Relay(confirm_immediately),
         &plan(StoreKind::Redis, 1),

@@ -383,6 +383,7 @@ fn crash_while_recording_lease_expiry() {
         "mark-expired-sent",
         "after-mark-expired",
     ];
+
     parallel(cases.len(), |index| {
         let point = cases[index];
         let upstream = fixtures::upstream(UpstreamBehavior::Succeeds);
@@ -393,6 +394,7 @@ fn crash_while_recording_lease_expiry() {
         let mut first = builder(&backend, &upstream)
             .env("ONCEGATE_CRASH_AT", "response-read")
             .start();
+
         assert!(
             request
                 .begin(first.address())
@@ -400,6 +402,7 @@ fn crash_while_recording_lease_expiry() {
                 .is_none()
         );
         expect_crash(&mut first, "response-read");
+
         // The second instance returns `in-progress` until the lease expires, then crashes while
         // recording the expiry.
         while let Some(response) = request.begin(second.address()).try_response_to("POST") {
@@ -421,6 +424,7 @@ fn crash_while_releasing_unacknowledged_claim() {
     let redis = RedisServer::start();
     let address = redis.address();
     let backend = Backend::Redis(redis);
+
     let cases: [Case; 3] = [
         ("before-release", UNKNOWN, 0),
         ("release-sent", EXECUTED, 1),
@@ -437,14 +441,17 @@ fn crash_while_releasing_unacknowledged_claim() {
             .env("ONCEGATE_CRASH_AT", point)
             .start();
         let request = Req::pay(point);
+
         // Redis applies the claim, but its reply does not reach the proxy.
         relay.stall_replies();
         let mut client = request.begin(proxy.address());
         if let Some(response) = client.try_response_to("POST") {
             expect(&response, (503, "store-unavailable", "not-executed"), point);
         }
+
         relay.restore();
         expect_crash(&mut proxy, point);
+
         proxy.config.environment.clear();
         check_retries(
             proxy,
@@ -463,6 +470,7 @@ fn crash_during_background_outcome_write() {
     let redis = RedisServer::start();
     let address = redis.address();
     let backend = Backend::Redis(redis);
+
     // The first failpoint in each sequence skips the write attempts made before the response is
     // sent.
     let cases: [(&str, &str, ExpectedResponse, usize); 2] = [
@@ -490,13 +498,16 @@ fn crash_during_background_outcome_write() {
             .env("ONCEGATE_CRASH_AT", point)
             .start();
         let request = Req::pay(last);
+
         let mut client = request.begin(proxy.address());
         upstream.wait_requests(1);
         relay.cut();
         latch.open();
         expect(&client.response(), (201, "", "unrecorded"), point);
+
         relay.restore();
         expect_crash(&mut proxy, point);
+
         proxy.config.environment.clear();
         check_retries(
             proxy,
@@ -516,6 +527,7 @@ fn delayed_claim_from_crashed_instance_is_at_worst_unknown() {
     let upstream = fixtures::upstream(UpstreamBehavior::Succeeds);
     let backend = Backend::Redis(redis);
     let other = builder(&backend, &upstream).start();
+
     let url = format!("redis://{}/0", relay.address());
     for (key, retried_first) in [("late", true), ("orphan", false)] {
         relay.restore();
@@ -523,6 +535,7 @@ fn delayed_claim_from_crashed_instance_is_at_worst_unknown() {
             .store(&url)
             .env("ONCEGATE_CRASH_AT", "claim-sent")
             .start();
+
         relay.stall_requests();
         let request = Req::pay(key);
         assert!(

@@ -386,6 +386,7 @@ fn panic_while_recording_lease_expiry() {
         "mark-expired-sent",
         "after-mark-expired",
     ];
+
     parallel(cases.len(), |index| {
         let point = cases[index];
         let upstream = fixtures::upstream(UpstreamBehavior::Succeeds);
@@ -394,6 +395,7 @@ fn panic_while_recording_lease_expiry() {
         let mut crashed = builder(&backend, &upstream)
             .env("ONCEGATE_CRASH_AT", "response-read")
             .start();
+
         assert!(
             request
                 .begin(crashed.address())
@@ -401,6 +403,7 @@ fn panic_while_recording_lease_expiry() {
                 .is_none()
         );
         fixtures::expect_crash(&mut crashed, "response-read");
+
         while let Some(response) = request.begin(proxy.address()).try_response_to("POST") {
             expect(&response, (409, "in-progress", "in-progress"), point);
             std::thread::sleep(std::time::Duration::from_millis(20));
@@ -431,11 +434,13 @@ fn embedded_writer_panic_stops_writes_until_restart() {
         ("before-commit:2", UNRECORDED, UNKNOWN, 1),
         ("after-commit:2", EXECUTED, REPLAYED, 1),
     ];
+
     parallel(cases.len(), |index| {
         let (point, expected_first, expected_retry, executions) = cases[index];
         let upstream = fixtures::upstream(UpstreamBehavior::Succeeds);
         let request = Req::pay("k1");
         let mut proxy = panic_at(builder(&Backend::Embedded, &upstream), point).start();
+
         expect(&proxy.send(&request), expected_first, point);
         expect(
             &proxy.send(&Req::pay("other")),
@@ -443,6 +448,7 @@ fn embedded_writer_panic_stops_writes_until_restart() {
             "new key after the panic",
         );
         proxy.wait_not_ready();
+
         proxy.kill_9();
         proxy.config.environment.clear();
         proxy.restart();
@@ -452,6 +458,7 @@ fn embedded_writer_panic_stops_writes_until_restart() {
             next_expected(expected_retry),
             point,
         );
+
         expect(
             &proxy.send(&Req::pay("other")),
             EXECUTED,

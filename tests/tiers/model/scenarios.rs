@@ -226,6 +226,7 @@ fn unsafe_claims_after_data_loss() {
         lease_expiries: 1,
         ..NO_FAULTS
     };
+
     assert_holds(
         "hold: data loss, lost reply, lease expiry",
         Protocol::new(OnUnknown::Hold, REJECT, &TWO, budget),
@@ -284,6 +285,7 @@ fn probe_with_crash_lost_reply_and_lease_expiry() {
         retentions: 1,
         ..NO_FAULTS
     };
+
     assert_holds(
         "probe: crash, two lease expiries",
         Protocol::new(probe(), REJECT, &TWO, crash),
@@ -300,6 +302,7 @@ fn probe_with_crash_lost_reply_and_lease_expiry() {
         "probe: lease and record expiry",
         Protocol::new(probe(), REJECT, &TWO, expiring),
     );
+
     let three = Budget {
         lease_expiries: 1,
         ..NO_FAULTS
@@ -326,6 +329,7 @@ fn hold_and_retry_with_record_expiry() {
         response_timeouts: 1,
         ..budget
     };
+
     assert_holds(
         "hold: lost reply, lease and record expiry",
         Protocol::new(OnUnknown::Hold, REJECT, &TWO, with_fault),
@@ -338,6 +342,7 @@ fn hold_and_retry_with_record_expiry() {
         "retry: lease and record expiry",
         Protocol::new(OnUnknown::Retry, REJECT, &TWO, budget),
     );
+
     let three = Budget {
         retentions: 1,
         ..NO_FAULTS
@@ -370,6 +375,7 @@ fn renewals_pauses_and_operator_actions() {
         store_faults: 1,
         ..NO_FAULTS
     };
+
     assert_holds(
         "hold: renewal, pauses, operator",
         Protocol::new(OnUnknown::Hold, REJECT, &TWO, paused),
@@ -382,6 +388,7 @@ fn renewals_pauses_and_operator_actions() {
         "hold: operator, lost reply, lease expiry",
         Protocol::new(OnUnknown::Hold, REJECT, &TWO, with_operator),
     );
+
     let two_expiries = Budget {
         lease_expiries: 2,
         ..budget
@@ -402,6 +409,7 @@ fn different_request_or_credential_is_rejected() {
         store_faults: 1,
         ..NO_FAULTS
     };
+
     for (name, clients) in [
         ("request", WITH_OTHER_REQUEST),
         ("credential", WITH_OTHER_CREDENTIAL),
@@ -429,6 +437,7 @@ fn waiting_duplicate_finishes() {
         wakes: 2,
         ..NO_FAULTS
     };
+
     assert_holds(
         "hold: waiting",
         Protocol::new(OnUnknown::Hold, WAIT, &THREE, expiry),
@@ -445,6 +454,7 @@ fn duplicates_of_local_execution() {
         lease_expiries: 1,
         ..NO_FAULTS
     };
+
     for (name, unknown) in [
         ("hold", OnUnknown::Hold),
         ("retry", OnUnknown::Retry),
@@ -571,6 +581,7 @@ fn detects_lease_used_as_ttl() {
         lease_expiries: 1,
         ..NO_FAULTS
     };
+
     assert_violates(
         mutant_on(OnUnknown::Hold, &TWO, budget, Mutant::LeaseIsTimeToLive),
         AT_MOST_ONCE,
@@ -591,6 +602,7 @@ fn detects_release_on_timeout() {
         response_timeouts: 1,
         ..NO_FAULTS
     };
+
     assert_violates(
         mutant_on(OnUnknown::Hold, &TWO, budget, Mutant::ReleaseOnTimeout),
         AT_MOST_ONCE,
@@ -637,6 +649,7 @@ fn detects_unfenced_completion() {
         lease_expiries: 1,
         ..NO_FAULTS
     };
+
     assert_violates(
         mutant_on(OnUnknown::Retry, &TWO, budget, Mutant::UnfencedCompletion),
         FENCED,
@@ -679,10 +692,12 @@ fn detects_renewal_reviving_unknown_outcome() {
         renewals: 1,
         ..NO_FAULTS
     };
+
     assert_violates(
         mutant_on(OnUnknown::Hold, &TWO, budget, Mutant::RenewalRevives),
         NEVER_REVIVED,
     );
+
     // This can execute twice: between an operator's inspection and release, the claim is revived,
     // its request is sent, and its lease expires again.
     let budget = Budget {
@@ -704,6 +719,7 @@ fn detects_missing_dispatch_guard() {
         operators: 1,
         ..NO_FAULTS
     };
+
     assert_violates(
         mutant_on(OnUnknown::Hold, &TWO, budget, Mutant::NoDispatchGuard),
         AT_MOST_ONCE,
@@ -772,6 +788,7 @@ fn detects_unfenced_release() {
         store_faults: 1,
         ..NO_FAULTS
     };
+
     assert_violates(
         mutant_on(OnUnknown::Hold, &TWO, budget, Mutant::UnfencedRelease),
         FENCED,
@@ -788,6 +805,7 @@ fn detects_unfenced_takeover() {
         lease_expiries: 1,
         ..NO_FAULTS
     };
+
     assert_violates(
         mutant_on(OnUnknown::Retry, &TWO, budget, Mutant::UnfencedTakeover),
         FENCED,

@@ -60,11 +60,13 @@ fn unreachable_collector_drops_spans_and_logs_once() {
     let upstream = Upstream::payments();
     let mut proxy =
         proxy_exporting_to(&upstream, &format!("http://127.0.0.1:{}", refused_port())).start();
+
     send_requests(&proxy);
     proxy.wait_until("all spans are dropped", || {
         counts(&proxy) == [0, TOTAL_SPANS]
     });
     proxy.send(&Req::pay("again")).assert_executed(201);
+
     proxy.wait_until("the new spans are dropped", || {
         counts(&proxy) == [0, TOTAL_SPANS + SPANS_PER_REQUEST]
     });
@@ -76,6 +78,7 @@ fn unreachable_collector_drops_spans_and_logs_once() {
         proxy.log_text()
     );
     proxy.wait_log_text("cannot connect: Connection refused");
+
     proxy.sigterm();
     assert_eq!(proxy.wait_exit(DEADLINE), 0);
 }
@@ -87,13 +90,16 @@ fn unresponsive_collector_delays_neither_requests_nor_shutdown() {
         .env("OTEL_BSP_MAX_QUEUE_SIZE", "8")
         .env("OTEL_EXPORTER_OTLP_TIMEOUT", "300");
     let mut proxy = proxy.start();
+
     send_requests(&proxy);
     proxy.wait_until(
         "an export times out",
         || matches!(counts(&proxy), [0, undelivered] if undelivered > 0),
     );
+
     // Shutdown waits only for the final flush timeout.
     proxy.send(&Req::pay("last")).assert_executed(201);
+
     let started = Instant::now();
     proxy.sigterm();
     assert_eq!(proxy.wait_exit(DEADLINE), 0);
@@ -116,6 +122,7 @@ fn full_queue_drops_spans() {
         .proxy_for(&upstream)
         .env("OTEL_BSP_MAX_QUEUE_SIZE", "8");
     let mut proxy = proxy.env("OTEL_EXPORTER_OTLP_TIMEOUT", "600000").start();
+
     send_requests(&proxy);
     latch.open();
     collector.wait_spans(8);
@@ -129,6 +136,7 @@ fn full_queue_drops_spans() {
 fn rejected_export_is_not_retried() {
     let (collector, upstream) = (Collector::with_status(400), Upstream::payments());
     let mut proxy = collector.proxy_for(&upstream).start();
+
     send_requests(&proxy);
     proxy.wait_until("all spans are dropped", || {
         counts(&proxy) == [0, TOTAL_SPANS]
@@ -139,6 +147,7 @@ fn rejected_export_is_not_retried() {
         "status 400 must not be retried"
     );
     proxy.wait_log_text("status code: 400");
+
     collector.0.set_script(Script::on_request(|exchange| {
         exchange.respond(200, &[], b"")
     }));
@@ -146,6 +155,7 @@ fn rejected_export_is_not_retried() {
     proxy.wait_until("the new spans are exported", || {
         counts(&proxy) == [SPANS_PER_REQUEST, TOTAL_SPANS]
     });
+
     proxy.sigterm();
     assert_eq!(proxy.wait_exit(DEADLINE), 0);
 }
@@ -154,8 +164,10 @@ fn rejected_export_is_not_retried() {
 fn export_is_retried_after_503() {
     let (collector, upstream) = (Collector::with_status(503), Upstream::payments());
     let mut proxy = collector.proxy_for(&upstream).start();
+
     proxy.send(&Req::pay("k1")).assert_executed(201);
     collector.0.wait_requests(1);
+
     collector.0.set_script(Script::on_request(|exchange| {
         exchange.respond(200, &[], b"")
     }));
@@ -170,6 +182,7 @@ fn export_is_retried_after_503() {
 fn collector_connection_is_reused_and_reopened() {
     let (collector, upstream) = (Collector::start(), Upstream::payments());
     let mut proxy = collector.proxy_for(&upstream).start();
+
     for number in 1..=3 {
         proxy
             .send(&Req::pay(&format!("k{number}")))
@@ -178,13 +191,16 @@ fn collector_connection_is_reused_and_reopened() {
             counts(&proxy) == [SPANS_PER_REQUEST * number, 0]
         });
     }
+
     assert_eq!(collector.0.connections(), 1);
     collector.0.close_idle();
     proxy.send(&Req::pay("k9")).assert_executed(201);
+
     proxy.wait_until("all spans are exported", || {
         counts(&proxy) == [SPANS_PER_REQUEST * 4, 0]
     });
     assert_eq!(collector.0.connections(), 2);
+
     proxy.sigterm();
     assert_eq!(proxy.wait_exit(DEADLINE), 0);
 }

@@ -73,6 +73,7 @@ fn environment_alone_enables_export_and_empty_values_are_ignored() {
             "service.name=another,deployment.environment.name=test",
         );
     let url = upstream.url();
+
     let args = [
         "run",
         "--upstream",
@@ -86,6 +87,7 @@ fn environment_alone_enables_export_and_empty_values_are_ignored() {
     ];
     let mut proxy = Proxy::spawn_with(&config, &args);
     proxy.wait_ready();
+
     proxy.send(&Req::pay("k1")).assert_executed(201);
     let spans = collector.shut_down_and_collect(&mut proxy);
     assert_eq!(names(&spans), ["POST", "POST _defaults", "claim", "finish"]);
@@ -96,6 +98,7 @@ fn environment_alone_enables_export_and_empty_values_are_ignored() {
 #[test]
 fn disabled_export_leaves_trace_headers_unchanged() {
     let upstream = Upstream::payments();
+
     for (name, value) in [
         ("OTEL_SDK_DISABLED", "TRUE"),
         ("OTEL_TRACES_EXPORTER", "none"),
@@ -113,6 +116,7 @@ fn disabled_export_leaves_trace_headers_unchanged() {
             .environment
             .push(("OTEL_BSP_SCHEDULE_DELAY".to_owned(), "10".to_owned()));
         let mut proxy = proxy.start();
+
         proxy
             .send(&Req::pay("k1").header("traceparent", TRACEPARENT))
             .assert_executed(201);
@@ -137,6 +141,7 @@ fn disabled_export_leaves_trace_headers_unchanged() {
 #[test]
 fn sampler_is_read_from_the_environment() {
     let upstream = Upstream::payments();
+
     for (sampler, argument, sampled, root) in [
         ("always_off", "", 0, 0),
         ("parentbased_always_off", "", 1, 0),
@@ -148,10 +153,12 @@ fn sampler_is_read_from_the_environment() {
             .proxy_for(&upstream)
             .env("OTEL_TRACES_SAMPLER", sampler);
         let mut proxy = proxy.env("OTEL_TRACES_SAMPLER_ARG", argument).start();
+
         proxy
             .send(&Req::pay("k1").header("traceparent", TRACEPARENT))
             .assert_executed(201);
         proxy.send(&Req::pay("k2")).assert_executed(201);
+
         let flag = if root == 1 { "-01" } else { "-00" };
         assert!(
             upstream
@@ -161,6 +168,7 @@ fn sampler_is_read_from_the_environment() {
                 .ends_with(flag),
             "{sampler}"
         );
+
         let spans = collector.shut_down_and_collect(&mut proxy);
         assert_eq!(
             spans.len(),
@@ -207,6 +215,7 @@ fn reload_switches_endpoint_without_losing_spans() {
         .proxy_for(&upstream)
         .env("OTEL_BSP_SCHEDULE_DELAY", "600000");
     let mut proxy = config.start();
+
     proxy.send(&Req::pay("k1")).assert_executed(201);
     config
         .set("telemetry", &format!("otlp_endpoint = {:?}", other.0.url()))
@@ -222,6 +231,7 @@ fn reload_switches_endpoint_without_losing_spans() {
 #[test]
 fn invalid_variables_are_logged_and_not_fatal() {
     let upstream = Upstream::payments();
+
     for (name, value, message) in [
         (
             "OTEL_EXPORTER_OTLP_ENDPOINT",
@@ -261,11 +271,14 @@ fn invalid_variables_are_logged_and_not_fatal() {
     ] {
         let collector = Collector::start();
         let mut proxy = collector.proxy_for(&upstream).env(name, value).start();
+
         proxy.send(&Req::pay("k1")).assert_executed(201);
         proxy.wait_log_text(message);
         assert_eq!(proxy.log_count("canary"), 0);
+
         proxy.sigterm();
         assert_eq!(proxy.wait_exit(DEADLINE), 0);
+
         let still_exports = ![
             "OTEL_EXPORTER_OTLP_ENDPOINT",
             "OTEL_EXPORTER_OTLP_CERTIFICATE",
@@ -282,6 +295,7 @@ fn invalid_variables_are_logged_and_not_fatal() {
 #[test]
 fn invalid_endpoint_is_reported_with_its_location() {
     let dir = tempfile::tempdir().unwrap();
+
     for (endpoint, error) in [
         ("http://127.0.0.1:4318", None),
         ("https://collector.example/otlp", None),
@@ -307,6 +321,7 @@ fn invalid_endpoint_is_reported_with_its_location() {
             if error.is_some() { 78 } else { 0 },
             "{endpoint}: {output:?}"
         );
+
         let shown = format!("{}{}", output.stdout, output.stderr);
         assert!(
             error.is_none_or(|error| shown.contains(error) && shown.contains("c.toml:4:17")),

@@ -40,6 +40,7 @@ fn request_and_response_data_is_not_exported() {
     }));
     let route = "name = \"items\"\npath = \"/items/{id}\"\nmethods = [\"POST\", \"CANARY-METHOD\"]";
     let mut proxy = collector.proxy_for(&upstream).route(route).start();
+
     let request = |method: &str, number: usize| {
         Req::new(method, &format!("/items/canary-path?canary-query={number}"))
             .auth("canary-credential")
@@ -55,6 +56,7 @@ fn request_and_response_data_is_not_exported() {
             .key(&format!("canary-key-{number}"))
             .body("{\"card\":\"canary-body\"}")
     };
+
     proxy.send(&request("POST", 1)).assert_executed(201);
     proxy.send(&request("POST", 1)).assert_replayed(201);
     proxy
@@ -66,8 +68,10 @@ fn request_and_response_data_is_not_exported() {
     proxy
         .send(&request("CANARY-METHOD", 3))
         .assert_executed(201);
+
     let spans = collector.shut_down_and_collect(&mut proxy);
     assert_eq!(spans.len(), 4 + 2 + 2 + 4 + 4, "{:?}", names(&spans));
+
     let sent = collector.0.bytes();
     assert!(find(&sent, b"POST items").is_some() && find(&sent, b"HTTP items").is_some());
     for canary in CANARIES.into_iter().chain(["CANARY"]) {
@@ -83,9 +87,11 @@ fn trace_id_equal_to_the_idempotency_key_is_replaced() {
     const KEY: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
     let (collector, upstream) = (Collector::start(), Upstream::payments());
     let mut proxy = collector.proxy_for(&upstream).start();
+
     proxy
         .send(&Req::pay(KEY).header("traceparent", &format!("00-{KEY}-00f067aa0ba902b7-01")))
         .assert_executed(201);
+
     let spans = collector.shut_down_and_collect(&mut proxy);
     assert_eq!(spans.len(), 4, "{:?}", names(&spans));
     assert!(

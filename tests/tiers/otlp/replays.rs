@@ -60,8 +60,10 @@ fn encrypted_record_stores_its_trace_context() {
         .set("store", key)
         .set("store", &key.replace("encryption_key", "hash_key"))
         .start();
+
     proxy.send(&Req::pay("k1")).assert_executed(201);
     proxy.send(&Req::pay("k1")).assert_replayed(201);
+
     let spans = collector.shut_down_and_collect(&mut proxy);
     let (executed, replayed) = (
         server_span(&spans, "executed"),
@@ -80,6 +82,7 @@ fn records_are_compatible_with_and_without_export() {
         action(&proxy);
         collector.shut_down_and_collect(&mut proxy)
     };
+
     run(&tracing, &|proxy| {
         drop(proxy.send(&Req::pay("traced")).assert_executed(201).text())
     });
@@ -89,6 +92,7 @@ fn records_are_compatible_with_and_without_export() {
         assert_eq!(replay.headers("Idempotent-Replayed"), ["true"]);
         proxy.send(&Req::pay("silent")).assert_executed(201);
     });
+
     let spans = run(&tracing, &|proxy| {
         drop(proxy.send(&Req::pay("silent")).assert_replayed(201).text())
     });
@@ -113,9 +117,11 @@ fn stored_trace_context_cannot_be_leaked_or_forged() {
     let mut proxy = proxy_exporting_to(&upstream, &collector.0.url())
         .defaults(keep)
         .start();
+
     let first = proxy.send(&Req::pay("k1"));
     first.assert_executed(201);
     assert!(!first.has_header("Idempotent-Replayed"));
+
     let again = proxy.send(&Req::pay("k1"));
     again.assert_replayed(201);
     assert_eq!(again.headers("Idempotent-Replayed"), ["true"]);
@@ -124,6 +130,7 @@ fn stored_trace_context_cannot_be_leaked_or_forged() {
         1,
         "only the upstream's header, which keep_headers preserves"
     );
+
     let spans = collector.shut_down_and_collect(&mut proxy);
     let executed = server_span(&spans, "executed");
     assert_eq!(

@@ -143,6 +143,7 @@ fn execution_has_claim_upstream_and_finish_child_spans() {
 fn request_without_valid_traceparent_starts_a_new_trace() {
     let (collector, upstream) = (Collector::start(), Upstream::payments());
     let mut proxy = collector.proxy_for(&upstream).start();
+
     for (key, broken) in [
         ("k1", None),
         ("k2", Some("00-zz")),
@@ -156,6 +157,7 @@ fn request_without_valid_traceparent_starts_a_new_trace() {
             request = request.header("traceparent", broken);
         }
         proxy.send(&request).assert_executed(201);
+
         let forwarded = upstream.last_request();
         assert_eq!(
             (
@@ -165,6 +167,7 @@ fn request_without_valid_traceparent_starts_a_new_trace() {
             (1, 0),
             "{key}"
         );
+
         let access_log = proxy.wait_log("its access line", |event| {
             let text = |name: &str| {
                 log_field(event, name)
@@ -180,6 +183,7 @@ fn request_without_valid_traceparent_starts_a_new_trace() {
             Some(201)
         );
     }
+
     let spans = collector.shut_down_and_collect(&mut proxy);
     let roots: Vec<_> = spans
         .iter()
@@ -195,9 +199,11 @@ fn request_without_valid_traceparent_starts_a_new_trace() {
 fn unsampled_trace_is_propagated_but_not_exported() {
     let (collector, upstream) = (Collector::start(), Upstream::payments());
     let mut proxy = collector.proxy_for(&upstream).start();
+
     proxy
         .send(&Req::pay("k1").header("traceparent", &traceparent("00")))
         .assert_executed(201);
+
     let forwarded = upstream.last_request();
     let forwarded = forwarded.header("traceparent").unwrap();
     assert!(
@@ -205,6 +211,7 @@ fn unsampled_trace_is_propagated_but_not_exported() {
         "{forwarded}"
     );
     proxy.send(&Req::pay("k1")).assert_replayed(201);
+
     let spans = collector.shut_down_and_collect(&mut proxy);
     // The original was not sampled, so the replay has no link.
     assert_eq!(names(&spans), ["POST pay", "claim"]);
@@ -226,6 +233,7 @@ fn unprotected_request_is_not_traced() {
         .route(&route_with_mode("shadow"))
         .route(&route_with_mode("off"))
         .start();
+
     for request in [
         Req::get("/pay"),
         Req::post("/other"),
@@ -363,9 +371,11 @@ fn bypassed_request_is_traced() {
         .defaults("store_down = \"bypass\"")
         .skip_ready_wait();
     let mut proxy = proxy.start();
+
     proxy
         .send(&Req::pay("k1"))
         .assert_marked(201, "unprotected");
+
     let forwarded = upstream.last_request();
     let spans = collector.shut_down_and_collect(&mut proxy);
     assert_eq!(names(&spans), ["POST", "POST pay", "claim"]);
@@ -392,15 +402,18 @@ fn late_response_is_recorded_in_the_original_trace() {
         .proxy_for(&upstream)
         .set("upstream", "response_timeout = \"500ms\"")
         .start();
+
     proxy
         .send(&Req::pay("k1"))
         .assert_problem(504, "outcome-unknown", "in-progress");
+
     let spans = collector.wait_spans(2);
     let server = span_named(&spans, "POST pay");
     assert_eq!(
         (names(&spans), server.get("oncegate.outcome")),
         (vec!["POST pay", "claim"], "in-progress")
     );
+
     release.send(()).unwrap();
     let spans = collector.wait_spans(4);
     assert_eq!(names(&spans), ["POST", "POST pay", "claim", "finish"]);
@@ -409,6 +422,7 @@ fn late_response_is_recorded_in_the_original_trace() {
         finish.start > server.end && finish.parent == server.id,
         "{spans:#?}"
     );
+
     proxy.send(&Req::pay("k1")).assert_replayed(201);
     let spans = collector.shut_down_and_collect(&mut proxy);
     let links: Vec<_> = spans.iter().flat_map(|span| &span.links).collect();

@@ -146,6 +146,7 @@ fn valid_history_has_no_violations() {
         attempt(8, problem(503, IdempotencyStatus::NotExecuted, "draining")),
         attempt(200, response(201, IdempotencyStatus::Replayed, 1)),
     ];
+
     assert_eq!(
         violated_rules(&attempts, &[rejected(0, 2), executed(1, 3)]),
         []
@@ -165,6 +166,7 @@ fn unknown_outcome_may_become_known_but_not_the_reverse() {
         ),
         attempt(3, response(201, IdempotencyStatus::Replayed, 0)),
     ];
+
     assert_eq!(violated_rules(&attempts, &[executed(0, 1)]), []);
     let later = attempt(
         4,
@@ -183,11 +185,13 @@ fn detects_duplicate_execution() {
         attempt(1, AttemptResult::Failed(Failure::ConnectionLost)),
         attempt(2, response(201, IdempotencyStatus::Executed, 1)),
     ];
+
     assert_violates(
         Rule::DuplicateExecution,
         &attempts,
         &[executed(0, 1), executed(1, 2)],
     );
+
     // Duplicates are allowed with `unknown = "retry"`.
     let expectations = Expectations {
         at_most_once: false,
@@ -202,6 +206,7 @@ fn detects_differing_responses() {
         attempt(1, response(201, IdempotencyStatus::Executed, 0)),
         attempt(2, response(201, IdempotencyStatus::Replayed, 1)),
     ];
+
     assert_violates(
         Rule::DifferentResponse,
         &attempts,
@@ -243,6 +248,7 @@ fn detects_response_to_another_caller_or_request() {
         operation: OTHER_CALLER,
         ..attempt(2, response(201, IdempotencyStatus::Replayed, 0))
     };
+
     assert_violates(
         Rule::ForeignResponse,
         &[
@@ -251,6 +257,7 @@ fn detects_response_to_another_caller_or_request() {
         ],
         &[executed(0, 1)],
     );
+
     let other_request = Attempt {
         variant: 1,
         ..attempt(2, response(201, IdempotencyStatus::Replayed, 0))
@@ -305,6 +312,7 @@ fn detects_reported_execution_that_did_not_happen() {
         )],
         &[],
     );
+
     // The upstream rejected the request or sent no response.
     assert_violates(
         Rule::PhantomExecution,
@@ -319,6 +327,7 @@ fn detects_reported_execution_that_did_not_happen() {
             ..executed(0, 1)
         }],
     );
+
     // The execution belongs to another attempt.
     assert_violates(
         Rule::PhantomExecution,
@@ -346,6 +355,7 @@ fn detects_lost_response() {
             &[executed(0, 1), rejected(1, 2)],
         );
     }
+
     // An attempt that started before the first one finished may still get `in-progress`.
     let early = Attempt {
         sent: Duration::from_millis(1200),
@@ -355,6 +365,7 @@ fn detects_lost_response() {
         )
     };
     assert_eq!(violated_rules(&[first, early], &[executed(0, 1)]), []);
+
     // An `unrecorded` response may be lost.
     let unrecorded = attempt(1, response(201, IdempotencyStatus::Unrecorded, 0));
     let lost = attempt(
@@ -370,6 +381,7 @@ fn failover_may_lose_a_replayed_response_but_not_an_executed_one() {
         replays_are_durable: false,
         ..EXPECTATIONS
     };
+
     let disconnected = attempt(1, AttemptResult::Failed(Failure::Abandoned));
     let unreplicated = attempt(2, response(201, IdempotencyStatus::Replayed, 0));
     let later = attempt(
@@ -395,6 +407,7 @@ fn response_too_large_to_store_is_not_a_violation() {
         }),
         ..executed(0, 1)
     };
+
     let attempts = [
         attempt(1, response(201, IdempotencyStatus::Executed, 0)),
         attempt(
@@ -402,7 +415,9 @@ fn response_too_large_to_store_is_not_a_violation() {
             problem(409, IdempotencyStatus::Executed, "response-not-stored"),
         ),
     ];
+
     assert_eq!(violated_rules(&attempts, std::slice::from_ref(&large)), []);
+
     // Replaying it afterwards is a violation.
     let later = attempt(3, response(201, IdempotencyStatus::Replayed, 0));
     assert_violates(
@@ -418,7 +433,9 @@ fn detects_mismatch_without_conflicting_request() {
         attempt(1, response(201, IdempotencyStatus::Executed, 0)),
         attempt(2, problem(422, IdempotencyStatus::Mismatch, "key-reused")),
     ];
+
     assert_violates(Rule::FalseMismatch, &attempts, &[executed(0, 1)]);
+
     // A conflicting request sent later does not justify the mismatch.
     let late = Attempt {
         variant: 1,
@@ -460,6 +477,7 @@ fn brief_store_outage_extends_the_settle_deadline() {
     };
     let settled = attempt(115, response(201, IdempotencyStatus::Executed, 0));
     let upstream_requests = [executed(0, 115)];
+
     assert_eq!(
         violated_rules(
             &[unavailable.clone(), running(108), settled.clone()],
@@ -478,6 +496,7 @@ fn brief_store_outage_extends_the_settle_deadline() {
         violated_rules(&[running(108), settled.clone()], &upstream_requests),
         [Rule::Unsettled]
     );
+
     let unavailable_later = attempt(
         109,
         problem(503, IdempotencyStatus::NotExecuted, "store-unavailable"),
@@ -546,6 +565,7 @@ fn run_with_too_little_coverage_is_rejected() {
             ended,
         }
     };
+
     let attempts: Vec<Attempt> = (1..=3)
         .map(|id| {
             attempt(
@@ -558,6 +578,7 @@ fn run_with_too_little_coverage_is_rejected() {
             )
         })
         .collect();
+
     let report = |attempts: &[Attempt], injected: &[InjectedFault]| Report {
         name: "by hand".to_owned(),
         seed: 1,
@@ -582,6 +603,7 @@ fn run_with_too_little_coverage_is_rejected() {
         report(&attempts, &twice).coverage_shortfalls(&minimum, &kinds),
         Vec::<String>::new()
     );
+
     for (label, shortfalls) in [
         (
             "operations",

@@ -156,6 +156,7 @@ fn contended_keys_execute_once_under_faults() {
     };
     let proxies = [proxy(&relay[0]).start(), proxy(&relay[1]).start()];
     let stop = Watched::new(false);
+
     let results: Vec<Vec<Option<String>>> = thread::scope(|scope| {
         let injector = scope.spawn(|| inject_faults(&relay, &proxies, &stop));
         let results = parallel(CLIENTS, |client| {
@@ -168,6 +169,7 @@ fn contended_keys_execute_once_under_faults() {
         injector.join().unwrap();
         results
     });
+
     let mut known = 0;
     for key in 0..KEYS {
         let name = format!("k{key}");
@@ -176,6 +178,7 @@ fn contended_keys_execute_once_under_faults() {
             "{name} was executed {} times",
             upstream.executions(&name)
         );
+
         let responses: HashSet<&String> = results
             .iter()
             .filter_map(|client| client[key].as_ref())
@@ -184,8 +187,10 @@ fn contended_keys_execute_once_under_faults() {
             responses.len() <= 1,
             "{name} has differing responses: {responses:?}"
         );
+
         known += responses.len();
         assert!(responses.is_empty() || upstream.executions(&name) == 1);
+
         // After the faults, both instances replay the response, even if it was first sent as
         // `unrecorded`.
         if let Some(response) = responses.iter().next() {

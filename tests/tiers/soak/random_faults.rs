@@ -207,6 +207,7 @@ fn idle_connection_closes_rarely_cause_unknown_outcomes() {
         closed * 5 > operations,
         "only {closed} connections were closed"
     );
+
     // The first close that an instance notices pauses its reuse of connections, but that close can
     // cross a request.
     assert!(

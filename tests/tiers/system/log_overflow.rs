@@ -99,6 +99,7 @@ fn dropped_log_lines_are_counted() {
 #[test]
 fn full_log_pipe_blocks_neither_requests_nor_shutdown() {
     let (mut proxy, _log) = overflow_log();
+
     kill_process(Pid::from_child(&proxy.0), Signal::TERM).unwrap();
     let started = Instant::now();
     let status = loop {

@@ -407,6 +407,7 @@ fn destination_that_loses_data_during_the_copy_is_not_a_success() {
     seed(&old, &["small"]);
     let (url, relay) = (url_of(&from, &old), FaultRelay::start(to.address()));
     let new = to.proxy(&upstream).store(&to.url_through(&relay));
+
     relay.hold_at(b"paid small");
     let copy = in_background(move || migrate(&url, &new, &[]));
     relay.wait_held();
@@ -428,6 +429,7 @@ fn locked_file_and_destination_in_use_are_refused() {
             shared.proxy(&upstream).defaults("lease = '10m'"),
         );
         let (local, remote) = (file.start(), server.start());
+
         local.send(&order("small")).assert_executed(201);
         let both = || {
             [
@@ -438,9 +440,11 @@ fn locked_file_and_destination_in_use_are_refused() {
         both()
             .iter()
             .for_each(|output| expect_failure(output, 73, "records.db is in use"));
+
         stop(local);
         let _client = order("held").begin(remote.address());
         latch.wait_for_waiters(1);
+
         let output = migrate(&url_of(&embedded, &file), &server, &[]);
         expect_failure(
             &output,
@@ -460,18 +464,22 @@ fn locked_file_and_destination_in_use_are_refused() {
 #[test]
 fn missing_source_is_an_error_and_nothing_is_created() {
     let (upstream, _) = upstream();
+
     for from in [Backend::embedded(), Backend::postgres(), Backend::redis()] {
         let (old, new) = (from.proxy(&upstream), Backend::Embedded.proxy(&upstream));
+
         expect_failure(
             &migrate(&url_of(&from, &old), &new, &[]),
             1,
             "does not exist, or has neither",
         );
         assert!(contents(&from, &old).is_empty());
+
         seed(&old.clone().set("store", "namespace = 'other'"), &["small"]);
         expect_failure(&migrate(&url_of(&from, &old), &new, &[]), 1, "namespace");
         assert!(contents(&Backend::Embedded, &new).is_empty());
     }
+
     let new = Backend::Embedded.proxy(&upstream);
     for scheme in ["postgres", "redis"] {
         let output = migrate(
@@ -482,9 +490,11 @@ fn missing_source_is_an_error_and_nothing_is_created() {
         expect_failure(&output, 69, "cannot use the source");
         assert!(!output.stderr.contains("hunter2"), "{output:?}");
     }
+
     let output = migrate("redis://u:hunter2@@", &new, &[]);
     expect_failure(&output, 2, "--from");
     assert!(!output.stderr.contains("hunter2"), "{output:?}");
+
     expect_failure(
         &migrate("file:records.db", &new, &[]),
         1,
@@ -605,6 +615,7 @@ fn copied_record_keeps_its_retention_and_is_not_purged_as_new() {
         from.proxy(&upstream),
         to.proxy(&upstream).defaults("retention = '1h'"),
     );
+
     seed(&old, &["small"]);
     // The request arrived in 1970, and its record was written two hours ago.
     RawStore::new(&from, &old).edit_records(|bytes| bytes[114..122].fill(0));
@@ -613,6 +624,7 @@ fn copied_record_keeps_its_retention_and_is_not_purged_as_new() {
         "UPDATE records SET updated_at = updated_at - 7200000000000",
     );
     expect_copied(migrate(&url_of(&from, &old), &new, &[]), 1, 0);
+
     let proxy = new.start();
     let record = single_record(&proxy, "");
     let [changed, expires] = ["changed_at", "expires_at"]

@@ -68,12 +68,14 @@ fn annotated_documents_are_valid_openapi() {
             );
             assert_eq!(output.code, 0, "{output:?}");
         }
+
         let (valid, messages) = run_validator(workspace.path(), &[name, &once, &twice]);
         assert!(valid, "{messages}");
         let expected = [name, &once, &twice]
             .map(|name| format!("{name}: valid OpenAPI {version}\n"))
             .concat();
         assert_eq!(messages, expected);
+
         let read = |name: &str| std::fs::read(workspace.path().join(name)).unwrap();
         assert_ne!(read(name), read(&once), "{name}");
         assert_eq!(read(&once), read(&twice), "{name}");
@@ -83,6 +85,7 @@ fn annotated_documents_are_valid_openapi() {
 #[test]
 fn validator_rejects_invalid_documents() {
     let document = fixture("petstore.yaml");
+
     for (from, to) in [
         // A parameter without `in`, a response without `description`, and a dangling reference.
         (
@@ -126,6 +129,7 @@ fn admin_document_is_valid_and_describes_real_responses() {
         .set("admin", "show_responses = true")
         .route(shadow)
         .start();
+
     proxy.send(&Req::post("/shadow"));
     let problem = proxy
         .send(&Req::pay("k1").header("X-Request-Id", "r"))
@@ -157,6 +161,7 @@ fn admin_document_is_valid_and_describes_real_responses() {
         ("post", "/records/reindex", "", 200),
         ("post", "/drain", "", 202),
     ];
+
     for (index, (method, path, body, status)) in calls.into_iter().enumerate() {
         let target = path.replace("{id}", problem["record_id"].as_str().unwrap());
         let response = Req::new(&method.to_uppercase(), &target)
@@ -164,6 +169,7 @@ fn admin_document_is_valid_and_describes_real_responses() {
             .body(body)
             .send(proxy.admin());
         assert_eq!(response.status, status, "{response:?}");
+
         let described = &document["paths"][path][method]["responses"][status.to_string()];
         let described = described["$ref"]
             .as_str()
@@ -173,6 +179,7 @@ fn admin_document_is_valid_and_describes_real_responses() {
         let sample = json!({ "allOf": [schema], "default": response.json() });
         document["components"]["schemas"][format!("Sample{index}")] = sample;
     }
+
     forbid_other_members(&mut document);
     let workspace = create_workspace("served.json", &served.text());
     std::fs::write(workspace.path().join("samples.json"), document.to_string()).unwrap();

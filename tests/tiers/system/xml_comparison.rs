@@ -34,6 +34,7 @@ fn xml_reader_agrees_with_python_or_refuses() {
         "{}",
         String::from_utf8_lossy(&output.stderr)
     );
+
     let (mut values, mut refusals) = (0, 0);
     for line in String::from_utf8(output.stdout).unwrap().lines() {
         let case: Case = serde_json::from_str(line).unwrap();

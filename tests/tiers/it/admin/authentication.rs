@@ -10,6 +10,7 @@ use crate::support::{
 fn health_endpoints_need_no_token() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
+
     for path in ["/livez", "/readyz"] {
         assert_eq!(proxy.admin_get(path).status, 200, "{path}");
         assert_eq!(
@@ -27,6 +28,7 @@ fn health_endpoints_need_no_token() {
 fn other_endpoints_require_the_token() {
     let upstream = Upstream::payments();
     let mut proxy = Proxy::builder(&upstream).start();
+
     for path in ["/drain", "/records", "/nothing", "/", "/livez/x"] {
         for request in [
             Req::new("POST", path),
@@ -51,8 +53,10 @@ fn other_endpoints_require_the_token() {
     }
     assert!(proxy.is_running());
     proxy.send(&Req::pay("k1")).assert_executed(201);
+
     let response = Req::get("/nothing").auth(ADMIN_TOKEN).send(proxy.admin());
     assert_eq!(response.status, 404);
+
     let response = Req::get("/drain").auth(ADMIN_TOKEN).send(proxy.admin());
     assert_eq!(
         (response.status, response.header("allow")),
@@ -67,6 +71,7 @@ fn other_endpoints_are_forbidden_if_no_token_is_configured() {
         .set("admin", "token = \"\"")
         .set("admin", "token_file = \"\"")
         .start();
+
     assert_eq!(proxy.admin_get("/livez").status, 200);
     for request in [
         Req::new("POST", "/drain"),
@@ -103,6 +108,7 @@ fn token_can_be_read_from_a_file() {
             &format!("token = \"${{file:{}}}\"", secret.display()),
         )
         .start();
+
     assert_eq!(
         Req::get("/nothing")
             .auth("from-a-file")

@@ -12,9 +12,11 @@ use crate::support::{
 #[test]
 fn page_needs_no_token_and_has_a_strict_policy() {
     let proxy = Proxy::builder(&Upstream::payments()).start();
+
     let page = proxy.admin_get("/ui/");
     let policy = page.header("Content-Security-Policy").unwrap();
     assert_eq!(page.status, 200);
+
     assert!(
         policy.starts_with("default-src 'none'") && policy.contains("frame-ancestors 'none'"),
         "{policy}"
@@ -31,6 +33,7 @@ fn page_needs_no_token_and_has_a_strict_policy() {
 #[test]
 fn only_same_origin_browser_requests_are_accepted() {
     let proxy = Proxy::builder(&Upstream::payments()).start();
+
     for (origin, site, status) in [
         ("http://admin.test:9180", None, 200),
         ("https://behind-a-proxy.test", Some("same-origin"), 200),
@@ -91,6 +94,7 @@ fn overview_has_the_store_without_credentials_and_each_route() {
         .defaults("mode = 'shadow'")
         .route("name = 'a'\npath = '/a'\nhost = 'b'\nmode = 'off'")
         .start();
+
     let methods = ["POST", "PATCH"];
     assert_eq!(
         Req::get("/overview")

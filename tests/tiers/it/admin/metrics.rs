@@ -77,6 +77,7 @@ fn overhead_excludes_upstream_time() {
         exchange.pay();
     }));
     let proxy = Proxy::builder(&upstream).route(PAY).start();
+
     proxy.send(&Req::pay("k1")).assert_executed(201);
     let scrape = Scrape::fetch(&proxy);
     let overhead = scrape.get("oncegate_overhead_seconds_sum{route=\"pay\",outcome=\"executed\"}");
@@ -153,10 +154,12 @@ fn unreachable_upstream_is_counted_as_connect_failure() {
             &format!("url = \"http://127.0.0.1:{}\"", refused_port()),
         )
         .start();
+
     proxy
         .send(&Req::pay("k1"))
         .assert_problem(502, "upstream-unreachable", "not-executed");
     assert_eq!(proxy.send(&Req::get("/")).status, 502);
+
     let scrape = Scrape::fetch(&proxy);
     scrape.expect("_defaults", &[("unreachable", 1), ("passthrough", 1)]);
     assert_eq!(
@@ -229,9 +232,11 @@ fn manual_resolution_is_counted() {
         exchange.reset();
     }));
     let proxy = Proxy::builder(&upstream).route(PAY).start();
+
     proxy
         .send(&Req::pay("k1"))
         .assert_problem(502, "outcome-unknown", "unknown");
+
     let token = crate::support::proxy::ADMIN_TOKEN;
     let listed = Req::get("/records?state=unknown")
         .auth(token)
@@ -293,11 +298,13 @@ fn shadow_requests_are_counted_by_verdict() {
             "oncegate_shadow_verdicts_total{{route=\"pay\",verdict=\"{verdict}\"}}"
         ))
     };
+
     assert_eq!((found("would_execute"), found("would_replay")), (0.0, 0.0));
     proxy.send(&Req::pay("k1"));
     proxy.wait_until("the first request is counted", || {
         found("would_execute") == 1.0
     });
+
     proxy.send(&Req::pay("k1"));
     proxy.wait_until("the second request is counted", || {
         found("would_replay") == 1.0
@@ -337,6 +344,7 @@ fn serves_prometheus_and_openmetrics_formats() {
 fn labels_contain_no_client_data() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).route(PAY).start();
+
     for n in 0..20 {
         let canary = format!("canary{n}");
         let request = Req::new("POST", &format!("/pay?q={canary}"))
@@ -346,6 +354,7 @@ fn labels_contain_no_client_data() {
         proxy.send(&request);
         proxy.send(&Req::new(&format!("CANARY{n}"), &format!("/{canary}")).host(&canary));
     }
+
     let text = proxy.admin_get("/metrics").text();
     assert!(!text.to_lowercase().contains("canary"), "{text}");
 }

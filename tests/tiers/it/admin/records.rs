@@ -14,9 +14,11 @@ use crate::support::{
 fn unauthenticated_and_cross_origin_requests_are_rejected() {
     let upstream = Upstream::start(execute_and_disconnect());
     let proxy = Proxy::builder(&upstream).start();
+
     proxy
         .send(&Req::pay("k1"))
         .assert_problem(502, "outcome-unknown", "unknown");
+
     let id = id_of(&single_record(&proxy, "state=unknown"));
     let payload = json!({ "executed": true, "reason": "r" }).to_string();
     let resolving = Req::new("POST", &format!("/records/{id}/resolve")).body(payload);
@@ -33,12 +35,14 @@ fn unauthenticated_and_cross_origin_requests_are_rejected() {
             .status,
         401
     );
+
     // A browser request is rejected even with a valid token.
     let page = resolving
         .clone()
         .auth(ADMIN_TOKEN)
         .header("Origin", "http://evil.example");
     expect_problem(page.send(proxy.admin()), 403, "Origin");
+
     let preflight = Req::new("OPTIONS", "/records")
         .header("Origin", "http://evil.example")
         .send(proxy.admin());
@@ -51,6 +55,7 @@ fn unauthenticated_and_cross_origin_requests_are_rejected() {
     );
     // GET cannot resolve a record, and the public listener does not serve the admin API.
     assert_eq!(get(&proxy, &format!("/records/{id}/resolve")).status, 405);
+
     upstream.set_script(Script::pay());
     proxy
         .send(&Req::get("/records").auth(ADMIN_TOKEN))
@@ -58,6 +63,7 @@ fn unauthenticated_and_cross_origin_requests_are_rejected() {
     proxy
         .send(&Req::pay("k1"))
         .assert_problem(409, "outcome-unknown", "unknown");
+
     // With a valid token, any `Host` is accepted.
     let by_service_name = resolving
         .auth(ADMIN_TOKEN)

@@ -49,7 +49,9 @@ fn run_without_a_config_file_generates_a_token_and_keeps_it() {
         "--admin",
         "127.0.0.1:0",
     ];
+
     assert_eq!(run_cli_in(builder.dir(), &["token"]).code, 69);
+
     let first = generated_token(&Proxy::spawn_with(&builder, &args));
     assert_eq!(generated_token(&Proxy::spawn_with(&builder, &args)), first);
 }
@@ -82,6 +84,7 @@ fn store_and_token_are_next_to_the_file_that_run_is_given() {
         format!("upstream.url = {:?}", upstream.url()),
     )
     .unwrap();
+
     let args = [
         "run",
         "config/a.toml",
@@ -90,6 +93,7 @@ fn store_and_token_are_next_to_the_file_that_run_is_given() {
         "--admin",
         "127.0.0.1:0",
     ];
+
     assert_eq!(
         run_cli_in(
             builder.dir(),
@@ -98,6 +102,7 @@ fn store_and_token_are_next_to_the_file_that_run_is_given() {
         .code,
         2
     );
+
     let proxy = Proxy::spawn_with(&builder, &args);
     assert_eq!(
         admin_status(
@@ -135,6 +140,7 @@ fn unusable_token_file_disables_only_the_admin_api() {
         fs::write(builder.dir().join("malformed"), "two words").unwrap();
         let proxy = builder.start();
         proxy.wait_log_text("cannot use admin.token_file");
+
         assert_eq!(admin_status(&proxy, ""), 403);
         assert!(
             run_cli_in(builder.dir(), &["doctor"])

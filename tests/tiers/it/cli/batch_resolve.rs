@@ -80,6 +80,7 @@ fn file_is_previewed_applied_and_applied_again() {
 #[test]
 fn verdict_is_not_applied_to_a_later_attempt() {
     let (upstream, proxy, rows) = start(&["not-executed"]);
+
     expect_summary(&apply_verdicts(&proxy, &rows, &[]), 0, "1 resolved");
     proxy
         .send(&Req::pay("k0"))
@@ -89,6 +90,7 @@ fn verdict_is_not_applied_to_a_later_attempt() {
         1,
         "0 resolved, 0 already applied, 0 skipped, 1 failed",
     );
+
     let (id, attempt) = (
         rows[0]["id"].as_str().unwrap(),
         rows[0]["attempt"].as_str().unwrap(),
@@ -109,6 +111,7 @@ fn verdict_is_not_applied_to_a_later_attempt() {
         1,
         "409",
     );
+
     assert_eq!(
         resolve(
             &proxy,
@@ -127,6 +130,7 @@ fn verdict_is_not_applied_to_a_later_attempt() {
 #[test]
 fn contradictions_fail_without_stopping_other_rows() {
     let (_upstream, proxy, mut rows) = start(&["executed", "not-executed", "executed", ""]);
+
     expect_summary(&apply_verdicts(&proxy, &rows, &[]), 0, "3 resolved");
     for (row, verdict) in rows
         .iter_mut()
@@ -134,12 +138,14 @@ fn contradictions_fail_without_stopping_other_rows() {
     {
         row["verdict"] = json!(verdict);
     }
+
     rows[2]["status"] = json!(201);
     expect_summary(
         &apply_verdicts(&proxy, &rows, &[]),
         1,
         "1 resolved, 0 already applied, 0 skipped, 3 failed",
     );
+
     proxy
         .send(&Req::pay("k0"))
         .assert_problem(409, "response-not-stored", "executed");
@@ -159,8 +165,10 @@ fn concurrent_runs_resolve_each_record_once() {
 #[test]
 fn malformed_file_changes_nothing_and_a_rejected_token_names_the_line() {
     let (_upstream, mut proxy, rows) = start(&["not-executed", "perhaps"]);
+
     expect_failure(&apply_verdicts(&proxy, &rows, &[]), 2, "line 3: `verdict`");
     assert_eq!(records(&proxy, &["--state", "unknown"]).len(), 2);
+
     proxy.config = proxy
         .config
         .clone()
@@ -191,6 +199,7 @@ fn references_are_inert_in_spreadsheets_and_terminals() {
         "a\r\n=1",
         "\x1b[2J\u{9b}\u{202e}",
     ];
+
     let mut shown = String::new();
     for (index, value) in values.iter().enumerate() {
         let request = Req::pay(&format!("k{index}")).header("X-Request-Id", "=A()");
@@ -202,6 +211,7 @@ fn references_are_inert_in_spreadsheets_and_terminals() {
             &["show", problem["record_id"].as_str().unwrap()],
         ));
     }
+
     let [text, json, table] = ["text", "json", "csv"]
         .map(|format| expect_success(keys(&proxy, &["list", "--format", format])));
     for output in [&shown, &text, &json, &table] {
@@ -211,6 +221,7 @@ fn references_are_inert_in_spreadsheets_and_terminals() {
         [text.lines().count(), table.lines().count()],
         [values.len() + 1; 2]
     );
+
     for delimiter in *b",;" {
         let reader = csv::ReaderBuilder::new()
             .delimiter(delimiter)

@@ -24,11 +24,13 @@ fn usage_errors_exit_2() {
         &["healthcheck", "--nonsense"],
         &["completions", "nonsense"],
     ];
+
     for args in cases {
         let output = run_cli(args);
         assert_eq!(output.code, 2, "{args:?}: {output:?}");
         assert!(output.stdout.is_empty(), "{args:?}: {output:?}");
     }
+
     for args in [
         &["--help"][..],
         &["--version"],
@@ -51,6 +53,7 @@ fn config_errors_exit_78_with_locations() {
          lease = \"30x\"\n\n[server]\nlisten = 7\n",
     )
     .unwrap();
+
     for args in [
         &["check", "bad.toml"][..],
         &["run", "--config", "bad.toml"],
@@ -67,6 +70,7 @@ fn config_errors_exit_78_with_locations() {
         assert!(text.contains("retention"), "{text}");
         assert!(text.contains('^'), "{text}");
     }
+
     let missing = run_cli_in(dir.path(), &["run", "--config", "missing.toml"]);
     assert_eq!(missing.code, 78, "{missing:?}");
     assert!(missing.stderr.contains("missing.toml"));
@@ -80,8 +84,10 @@ fn check_accepts_valid_config_and_warns_about_risky_settings() {
         "[upstream]\nurl = \"http://127.0.0.1:9000\"\n",
     )
     .unwrap();
+
     let output = run_cli_in(dir.path(), &["check", "good.toml"]);
     assert_eq!(output.code, 0, "{output:?}");
+
     std::fs::write(
         dir.path().join("risky.toml"),
         "[upstream]\nurl = \"http://127.0.0.1:9000\"\n[defaults]\nunknown = \"retry\"\n",
@@ -90,6 +96,7 @@ fn check_accepts_valid_config_and_warns_about_risky_settings() {
     let output = run_cli_in(dir.path(), &["check", "risky.toml"]);
     assert_eq!(output.code, 0, "{output:?}");
     assert!(output.stderr.contains("risky.toml:4:"), "{output:?}");
+
     let output = run_cli_in(
         dir.path(),
         &["check", "--format", "json", "good.toml", "risky.toml"],
@@ -104,6 +111,7 @@ fn check_accepts_valid_config_and_warns_about_risky_settings() {
         assert!(diagnostic.get(member).is_some(), "{member} in {diagnostic}");
     }
     assert_eq!(diagnostic["severity"], "warning");
+
     std::fs::write(dir.path().join("bad.toml"), "[nonsense]\n").unwrap();
     let output = run_cli_in(
         dir.path(),
@@ -122,6 +130,7 @@ fn check_accepts_valid_config_and_warns_about_risky_settings() {
 #[cfg(not(feature = "otlp"))]
 fn otlp_endpoint_in_config_is_an_error_without_the_feature() {
     let dir = tempfile::tempdir().unwrap();
+
     for (endpoint, code) in [("http://127.0.0.1:4318", 78), ("", 0)] {
         let text = format!(
             "[telemetry]\notlp_endpoint = {endpoint:?}\n[upstream]\n\
@@ -130,6 +139,7 @@ fn otlp_endpoint_in_config_is_an_error_without_the_feature() {
         std::fs::write(dir.path().join("c.toml"), text).unwrap();
         let output = run_cli_in(dir.path(), &["check", "c.toml"]);
         assert_eq!(output.code, code, "{endpoint}: {output:?}");
+
         let expected = [
             "c.toml:2:17",
             "without the `otlp` feature",
@@ -154,6 +164,7 @@ fn otlp_endpoint_in_environment_is_a_warning_without_the_feature() {
         .start();
     proxy.wait_log_text("built without the `otlp` feature");
     let traceparent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
+
     proxy
         .send(&Req::pay("k1").header("traceparent", traceparent))
         .assert_executed(201);
@@ -200,6 +211,7 @@ fn run_without_config_file_protects_keyed_requests() {
         "POST /required",
     ];
     let mut proxy = Proxy::spawn_with(&config, &args);
+
     // The log warns that anonymous callers share one scope.
     proxy.wait_log_text("anonymous");
     let request = Req::post("/pay").key("k1");
@@ -211,6 +223,7 @@ fn run_without_config_file_protects_keyed_requests() {
     proxy.send(&Req::get("/required")).assert_unmarked(201);
     // The default is the embedded store in the working directory.
     assert!(config.dir().join("oncegate.db").exists());
+
     proxy.kill_9();
     let proxy = Proxy::spawn_with(&config, &args);
     proxy.send(&request).assert_replayed(201);
@@ -236,6 +249,7 @@ fn store_flag_overrides_the_default() {
             "memory:",
         ],
     );
+
     proxy.send(&Req::pay("k1")).assert_executed(201);
     assert!(!config.dir().join("oncegate.db").exists());
 }
@@ -245,6 +259,7 @@ fn explain_prints_route_and_record_id_without_sending() {
     let upstream = Upstream::payments();
     let builder = Proxy::builder(&upstream)
         .route("name = \"create-payment\"\npath = \"/pay\"\nretention = \"7d\"");
+
     builder.write();
     let file = builder.file();
     let file = file.to_str().unwrap();
@@ -272,6 +287,7 @@ fn explain_prints_route_and_record_id_without_sending() {
         );
         output.stdout
     };
+
     assert_eq!(explain("k1", "{}"), explain("\"k1\"", "{}"));
     assert_ne!(explain("k1", "{}"), explain("k2", "{}"));
     assert_ne!(explain("k1", "{}"), explain("k1", "{ }"));
@@ -287,19 +303,23 @@ fn healthcheck_exit_codes() {
     );
     let proxy = builder.skip_ready_wait().start();
     let admin = proxy.admin_address();
+
     assert_eq!(run_cli(&["healthcheck", "--admin", &admin]).code, 0);
     assert_eq!(
         run_cli(&["healthcheck", "--admin", &admin, "--ready"]).code,
         1
     );
+
     let closed_port = format!("127.0.0.1:{}", refused_port());
     assert_eq!(run_cli(&["healthcheck", "--admin", &closed_port]).code, 69);
+
     let ready = Proxy::builder(&upstream).start();
     let admin = ready.admin_address();
     assert_eq!(
         run_cli(&["healthcheck", "--admin", &admin, "--ready"]).code,
         0
     );
+
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(
         dir.path().join("c.toml"),
@@ -335,11 +355,13 @@ fn schema_completions_and_man_pages_are_printed() {
     ] {
         assert!(schema["properties"].get(section).is_some(), "{section}");
     }
+
     for shell in ["bash", "zsh", "fish"] {
         let output = run_cli(&["completions", shell]);
         assert_eq!(output.code, 0);
         assert!(output.stdout.contains("oncegate"));
     }
+
     let man = run_cli(&["man"]);
     assert_eq!(man.code, 0);
     assert!(man.stdout.contains(".TH"));
@@ -349,6 +371,7 @@ fn schema_completions_and_man_pages_are_printed() {
 fn config_path_is_read_from_environment() {
     let upstream = Upstream::payments();
     let builder = Proxy::builder(&upstream).set("server", "listen = \"nonsense\"");
+
     builder.write();
     let output = Command::new(binary())
         .arg("run")
@@ -381,6 +404,7 @@ fn stdout_write_errors_fail_except_broken_pipe() {
     let config = dir.path().join("c.toml");
     std::fs::write(&config, "[upstream]\nurl = \"http://127.0.0.1:9000\"\n").unwrap();
     let config = config.to_str().unwrap();
+
     for args in [
         &["schema"][..],
         &["man"],
@@ -399,6 +423,7 @@ fn stdout_write_errors_fail_except_broken_pipe() {
             stderr.contains("cannot write to standard output: No space left"),
             "{args:?}: {stderr}"
         );
+
         let (reader, writer) = std::io::pipe().unwrap();
         drop(reader);
         let (code, stderr) = run_with_stdout(writer, args);

@@ -58,11 +58,13 @@ fn check_accepts_the_config_option() {
         "[upstream]\nurl = \"http://127.0.0.1:9000\"\n",
     )
     .unwrap();
+
     for option in ["--config", "-c"] {
         let output = run_cli_in(dir.path(), &["check", option, "other.toml"]);
         assert_eq!(output.code, 0, "{output:?}");
         assert!(output.stdout.starts_with("other.toml: valid"), "{output:?}");
     }
+
     let both = run_cli_in(
         dir.path(),
         &["check", "--config", "other.toml", "oncegate.toml"],
@@ -99,11 +101,13 @@ fn variables_and_flags_combine_with_a_file_of_routes() {
         &["--upstream", &url, "--require", "POST /other"],
     ]
     .concat();
+
     let refused = run_cli_in(config.dir(), &args);
     assert!(
         refused.code == 78 && refused.stderr.contains("a file that has routes"),
         "{refused:?}"
     );
+
     let proxy = Proxy::spawn_with(&config, &FREE_PORTS);
     proxy
         .send(&Req::post("/pay").auth("a"))
@@ -127,14 +131,17 @@ fn only_the_upstream_flag_without_a_file_shares_anonymous_keys() {
             .status
     };
     let with_variable = config.clone().env("ONCEGATE_UPSTREAM", &url);
+
     assert_eq!(status(&with_variable, &[]), 400);
     assert_eq!(status(&config, &["--upstream", &url]), 201);
+
     fs::write(config.file(), ROUTES).unwrap();
     assert_eq!(status(&config, &["--upstream", &url]), 400);
     assert_eq!(
         status(&config, &["--upstream", &url, "--config", "oncegate.toml"]),
         400
     );
+
     let with_named_file = config.clone().env("ONCEGATE_CONFIG", "oncegate.toml");
     assert_eq!(status(&with_named_file, &["--upstream", &url]), 400);
     assert_eq!(upstream.executions("k1"), 1);
@@ -168,6 +175,7 @@ fn run_check_and_doctor_report_overridden_values_and_unknown_variables() {
         .fold(config, |config, (name, value)| config.env(name, value))
         .start();
     proxy.wait_event("ready");
+
     let outputs = ["check", "doctor"]
         .map(|command| run_cli_with_env(proxy.config.dir(), &[command], &variables));
     for text in outputs
@@ -195,6 +203,7 @@ fn run_needs_an_explicit_store_in_kubernetes() {
         ("ONCEGATE_UPSTREAM", &url),
         ("ONCEGATE_STORE", ""),
     ];
+
     for (flags, variable) in [
         (&[][..], ("ONCEGATE_STORES", "redis://a")),
         (&[], ("ONCEGATE_DEFAULTS", "container")),
@@ -207,6 +216,7 @@ fn run_needs_an_explicit_store_in_kubernetes() {
             "{output:?}"
         );
     }
+
     assert_eq!(run_cli_with_env(config.dir(), &["check"], &pod).code, 0);
     let config = pod
         .iter()
@@ -224,6 +234,7 @@ fn run_needs_an_explicit_store_in_the_image() {
     let config = Proxy::builder(&upstream)
         .env("ONCEGATE_DEFAULTS", "container")
         .env("ONCEGATE_ADMIN_TOKEN", "t");
+
     for (variable, advice) in [
         (
             ("ONCEGATE_STORE", ""),
@@ -244,6 +255,7 @@ fn run_needs_an_explicit_store_in_the_image() {
             "{output:?}"
         );
     }
+
     Proxy::spawn_with(
         &config.env("ONCEGATE_STORE", "file:oncegate.db"),
         &FREE_PORTS,
@@ -311,6 +323,7 @@ fn admin_commands_need_only_the_admin_section() {
         .config
         .clone()
         .set("admin", &format!("listen = \"{}\"", proxy.admin_address()));
+
     for text in [
         config
             .clone()

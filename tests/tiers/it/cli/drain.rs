@@ -45,6 +45,7 @@ fn drain_works_if_the_file_is_not_toml() {
     let proxy = Proxy::builder(&Upstream::payments())
         .set("server", "shutdown_delay = \"60s\"")
         .start();
+
     let admin = format!(
         "[admin]\nlisten = '{}'\ntoken = '${{UNSET}}'\n",
         proxy.admin_address()

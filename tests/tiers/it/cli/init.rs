@@ -135,10 +135,12 @@ fn guide_prints_the_offered_key_pattern() {
 #[test]
 fn starter_config_stores_the_key_as_a_reference() {
     let dir = tempfile::tempdir().unwrap();
+
     assert_eq!(
         run_cli_in(dir.path(), &["init", "--out", "oncegate.toml"]).code,
         0
     );
+
     let request = [
         "explain",
         "POST",

@@ -35,6 +35,7 @@ fn run(config: &ProxyBuilder, args: &[&str]) -> String {
 #[test]
 fn explain_and_keys_find_the_record_of_each_source() {
     let upstream = Upstream::payments();
+
     for (target, body, description) in [
         (
             "/pay?requestId=s3cret,+1",
@@ -46,9 +47,11 @@ fn explain_and_keys_find_the_record_of_each_source() {
         ("/pay", "{}", "yes: by request-hash"),
     ] {
         let proxy = builder(&upstream).start();
+
         proxy
             .send(&Req::new("POST", target).auth("a").body(body))
             .assert_executed(201);
+
         let id = records(&proxy, &[])[0]["id"].as_str().unwrap().to_owned();
         let text = run(
             &proxy.config,
@@ -68,6 +71,7 @@ fn explain_and_keys_find_the_record_of_each_source() {
             text.contains(description) && text.contains(&id) && !text.contains("s3cret"),
             "{text}"
         );
+
         if description.contains("carries") {
             let admin = proxy.admin_address();
             let args = [
@@ -105,6 +109,7 @@ fn openapi_describes_each_source() {
     let config = builder(&Upstream::payments());
     let file = config.dir().join("api.yaml");
     let head = "openapi: 3.0.3\ninfo: {title: t, version: '1'}\npaths:\n  /pay:\n    post:\n";
+
     let responses = "      responses:\n        '201':\n          description: paid\n";
     for parameters in [
         "",
@@ -124,6 +129,7 @@ fn openapi_describes_each_source() {
             [json!(["header", "X-Once"]), json!(["query", "requestId"])]
         );
         assert_eq!(operation["x-idempotency-key"]["sources"], json!(SOURCES));
+
         let text = operation["x-idempotency-key"]["description"]
             .as_str()
             .unwrap();
@@ -147,6 +153,7 @@ fn check_refuses_request_hash_in_the_defaults_and_warns_about_updates() {
         (output.code, output.stdout + &output.stderr)
     };
     let builder = || ProxyBuilder::new("http://127.0.0.1:9000");
+
     let (code, text) = check(builder().defaults(HASH).route("name = 'r'\npath = '/r'"));
     assert!(
         code == 78
@@ -156,6 +163,7 @@ fn check_refuses_request_hash_in_the_defaults_and_warns_about_updates() {
                 == 1,
         "{text}"
     );
+
     for (methods, warning) in [
         ("", Some("PATCH")),
         ("methods = ['PUT']", Some("PUT")),

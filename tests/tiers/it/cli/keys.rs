@@ -189,7 +189,9 @@ fn admin_address_and_token_are_read_from_the_config() {
     let upstream = Upstream::payments();
     // The port is assigned at startup, so write it to the file afterwards.
     let proxy = Proxy::builder(&upstream).start();
+
     proxy.send(&Req::pay("k1")).assert_executed(201);
+
     proxy
         .config
         .clone()
@@ -203,6 +205,7 @@ fn admin_address_and_token_are_read_from_the_config() {
             .count(),
         2
     );
+
     // An empty token, a disabled listener and an invalid file each produce an error.
     proxy
         .config
@@ -215,12 +218,14 @@ fn admin_address_and_token_are_read_from_the_config() {
         69,
         "admin.token",
     );
+
     proxy
         .config
         .clone()
         .set("admin", "listen = \"off\"")
         .write();
     expect_failure(&run_cli(&["keys", "list", "--config", file]), 69, "off");
+
     proxy.config.clone().set("admin", "listen = 1").write();
     expect_failure(
         &run_cli(&["keys", "list", "--config", file]),
@@ -236,23 +241,27 @@ fn authentication_and_connection_errors_are_reported() {
     let proxy = Proxy::builder(&upstream).start();
     let address = proxy.admin_address();
     let record_id = "0".repeat(64);
+
     expect_failure(
         &run_cli(&["keys", "list", "--admin", &address, "--token", "wrong"]),
         69,
         "401",
     );
+
     // The exit code is the same as for a configuration without a token.
     expect_failure(
         &run_cli(&["keys", "list", "--admin", &address]),
         69,
         "ONCEGATE_ADMIN_TOKEN",
     );
+
     let free = format!("127.0.0.1:{}", refused_port());
     expect_failure(
         &run_cli(&["keys", "show", &record_id, "--admin", &free, "--token", "t"]),
         69,
         "cannot connect",
     );
+
     // This address is an HTTP server, but not oncegate.
     let other = upstream.address().to_string();
     expect_failure(
@@ -260,6 +269,7 @@ fn authentication_and_connection_errors_are_reported() {
         1,
         "is this the oncegate admin API",
     );
+
     let tokenless = Proxy::builder(&upstream)
         .set("admin", "token = \"\"")
         .set("admin", "token_file = \"\"")
@@ -283,6 +293,7 @@ fn invalid_arguments_are_usage_errors() {
     let dir = tempfile::tempdir().unwrap();
     let record_id = "0".repeat(64);
     let record_id = record_id.as_str();
+
     for args in [
         &["keys"][..],
         &["keys", "forget", record_id],
@@ -363,13 +374,16 @@ fn invalid_arguments_are_usage_errors() {
 fn missing_argument_error_lists_the_alternatives() {
     let record_id = "0".repeat(64);
     let choices = "<--executed|--not-executed|--from <FILE>>";
+
     expect_failure(
         &run_cli(&["keys", "resolve", &record_id, "--reason", "r"]),
         2,
         choices,
     );
+
     let help = expect_success(run_cli(&["keys", "resolve", "--help"]));
     assert!(help.contains(choices), "{help}");
+
     for args in [
         &["show"][..],
         &["release", "--reason", "r"],

@@ -183,6 +183,7 @@ fn json_document_is_annotated_and_keeps_its_numbers() {
     let config = "[upstream]\nurl = \"http://127.0.0.1:9000\"\n[[route]]\nname = \"close\"\n\
          path = \"/api/v2/accounts/{id}/close\"\nkey = { header = \"X-Once\" }\n";
     let workspace = Workspace::new(config, "api.json", &before);
+
     let (after, messages) = workspace.run("api.json", &[]);
     for preserved in [
         "\"x-rate\": 1.10,",
@@ -191,6 +192,7 @@ fn json_document_is_annotated_and_keeps_its_numbers() {
     ] {
         assert!(after.contains(preserved), "{preserved} in {after}");
     }
+
     let (old, new): (Value, Value) = (
         serde_json::from_str(&before).unwrap(),
         serde_json::from_str(&after).unwrap(),
@@ -211,6 +213,7 @@ fn json_document_is_annotated_and_keeps_its_numbers() {
         parameter(&new, "/transfers", "post")["schema"]["maxLength"],
         255
     );
+
     let close = &new["paths"]["/accounts/{account}/close"]["post"];
     assert_eq!(close["parameters"][0]["name"], "X-Once");
     assert_eq!(new["webhooks"], old["webhooks"]);
@@ -228,6 +231,7 @@ fn inherited_and_referenced_parameters_are_not_duplicated() {
         "api.yaml",
         &before,
     );
+
     let (after, messages) = workspace.run("api.yaml", &[]);
     let new = yaml(&after);
     // A referenced path item is edited where it is defined.
@@ -238,6 +242,7 @@ fn inherited_and_referenced_parameters_are_not_duplicated() {
     // `/two` inherits the key from its path. `/four` refers to an external file, which may declare
     // it.
     assert_eq!(parameter(&new, "/two", "post"), Value::Null);
+
     // A shared response is copied before it is extended.
     assert_eq!(
         new["paths"]["/two"]["post"]["responses"]["400"]["description"],
@@ -254,6 +259,7 @@ fn inherited_and_referenced_parameters_are_not_duplicated() {
             .len(),
         1
     );
+
     // Additions go next to existing parameters and YAML merge keys.
     assert_eq!(
         new["paths"]["/three"]["post"]["parameters"][1]["name"],
@@ -275,12 +281,14 @@ fn second_run_changes_nothing() {
     ] {
         // `[defaults]` protects operations that match no route.
         let workspace = Workspace::new(config, name, &fixture(name));
+
         let (once, _) = workspace.run(name, &["--out", "-"]);
         assert_eq!(workspace.run(name, &["--out", "once"]).0, "");
         assert_eq!(
             std::fs::read_to_string(workspace.path().join("once")).unwrap(),
             once
         );
+
         let (twice, messages) = workspace.run("once", &[]);
         assert_eq!(twice, once, "{name}");
         assert!(messages.contains(" 0 changed"), "{name}: {messages}");
@@ -296,6 +304,7 @@ fn crlf_bom_and_missing_final_newline_are_accepted() {
         "api.yaml",
         before,
     );
+
     let (after, _) = workspace.run("api.yaml", &[]);
     let new = yaml(&after);
     assert_eq!(
@@ -310,6 +319,7 @@ fn routes_are_matched_by_host_and_base_path() {
          [[route]]\nname = \"api\"\npath = \"/v1/accounts/{account}/transfers\"\n\
          host = \"api.test\"\nmode = \"enforce\"\n[[route]]\nname = \"self\"\n\
          path = \"/v1/accounts/me/close\"\nmode = \"enforce\"\n";
+
     let document = |server: &str| {
         format!(
             "openapi: 3.0.0\ninfo: {{title: x, version: '1'}}\nservers:\n  - url: {server}\n\
@@ -317,6 +327,7 @@ fn routes_are_matched_by_host_and_base_path() {
              /accounts/{{id}}/close:\n    post:\n      responses: {{}}\n"
         )
     };
+
     for (server, extra_args, protected) in [
         ("https://api.test/v1", &[][..], 1),
         ("https://api.test:8443/v1/", &[], 1),
@@ -326,6 +337,7 @@ fn routes_are_matched_by_host_and_base_path() {
         ("https://api.test", &[], 0),
     ] {
         let workspace = Workspace::new(config, "api.yaml", &document(server));
+
         let (after, messages) = workspace.run("api.yaml", extra_args);
         // The template `{id}` does not match the literal segment `me`.
         assert!(
@@ -343,6 +355,7 @@ fn routes_are_matched_by_host_and_base_path() {
 #[test]
 fn unsupported_construct_is_reported_with_its_location() {
     let head = "openapi: 3.0.0\ninfo: {title: x, version: '1'}\n";
+
     for (rest, location) in [
         (
             "paths:\n  /a:\n    post:\n      parameters: none\n      responses: {}\n",
@@ -367,6 +380,7 @@ fn unsupported_construct_is_reported_with_its_location() {
             "api.yaml",
             &document,
         );
+
         let output = run_cli_in(
             workspace.path(),
             &[
@@ -380,11 +394,13 @@ fn unsupported_construct_is_reported_with_its_location() {
         );
         assert!(!workspace.path().join("new.yaml").exists());
     }
+
     let workspace = Workspace::new(
         "[upstream]\nurl = \"http://127.0.0.1:9000\"\n",
         "old.json",
         "{\"swagger\": \"2.0\"}",
     );
+
     let output = run_cli_in(
         workspace.path(),
         &["openapi", "--config", "c.toml", "old.json"],
@@ -452,6 +468,7 @@ fn input_is_never_overwritten() {
     let document = fixture("petstore.yaml");
     let workspace = Workspace::new(CONFIG, "api.yaml", &document);
     let file = workspace.path().join("api.yaml");
+
     symlink(&file, workspace.path().join("soft.yaml")).unwrap();
     std::fs::hard_link(&file, workspace.path().join("hard.yaml")).unwrap();
     for out in ["api.yaml", "./api.yaml", "soft.yaml", "hard.yaml"] {
@@ -478,6 +495,7 @@ fn existing_responses_gain_the_problem_type_and_status_header() {
         "api.yaml",
         document,
     );
+
     let new = yaml(&workspace.run("api.yaml", &[]).0);
     let responses = &new["paths"]["/a"]["post"]["responses"];
     let (own, problem) = (
@@ -492,6 +510,7 @@ fn existing_responses_gain_the_problem_type_and_status_header() {
         responses["422"]["content"]["application/problem+json"]["schema"],
         json!({ "anyOf": [own, problem] })
     );
+
     for response in responses.as_object().unwrap().values() {
         let header = response["headers"]["Idempotency-Status"]["$ref"]
             .as_str()

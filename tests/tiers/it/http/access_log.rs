@@ -141,6 +141,7 @@ fn client_disconnect_is_logged() {
         exchange.pay();
     }));
     let proxy = Proxy::builder(&upstream).route(PAY).start();
+
     let client = Req::get("/slow").begin(proxy.address());
     arrived_rx.recv().unwrap();
     client.reset();
@@ -166,6 +167,7 @@ fn warn_level_disables_access_log() {
             .find(|line| line.starts_with("oncegate_config_last_reload_timestamp_seconds "));
         line.unwrap().to_owned()
     };
+
     let reload = |level: &str| {
         let before = loaded_at();
         std::fs::write(
@@ -176,8 +178,10 @@ fn warn_level_disables_access_log() {
         proxy.sighup();
         proxy.wait_until("the config is reloaded", || loaded_at() != before);
     };
+
     reload("warn");
     proxy.send(&Req::pay("k1")).assert_executed(201);
+
     proxy.send(&Req::get("/"));
     reload("info");
     proxy.send(&Req::pay("k2")).assert_executed(201);
@@ -188,6 +192,7 @@ fn warn_level_disables_access_log() {
 fn request_id_revealing_the_key_is_omitted() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).route(PAY).start();
+
     for id in [
         "the-key-itself",
         "key-it",
@@ -215,6 +220,7 @@ fn request_or_trace_id_containing_the_key_is_omitted() {
     let proxy = Proxy::builder(&upstream).route(PAY).start();
     let traceparent = format!("00-{TRACE}-00f067aa0ba902b7-01");
     let request = |key: &str| proxy.send(&Req::pay(key).header("traceparent", &traceparent));
+
     proxy.send(&Req::pay("order-1").header("X-Request-Id", "order-1-first-try"));
     for key in [
         TRACE,
@@ -225,8 +231,10 @@ fn request_or_trace_id_containing_the_key_is_omitted() {
     ] {
         request(key).assert_executed(201);
     }
+
     // A short key often appears in a trace ID by chance, so the trace ID is still logged.
     request("4b").assert_executed(201);
+
     let lines = access_lines(&proxy, 7);
     let has_ids = |line: &Value| {
         log_field(line, "request_id").is_some() || log_field(line, "trace_id").is_some()
@@ -254,6 +262,7 @@ fn trace_context_is_forwarded_but_not_replayed() {
             .header("traceparent", TRACEPARENT)
             .header("tracestate", "a=b,c=d")
     };
+
     proxy.send(&traced(Req::pay("k1"))).assert_executed(201);
     let received = upstream.last_request();
     assert_eq!(
@@ -263,14 +272,17 @@ fn trace_context_is_forwarded_but_not_replayed() {
         ),
         (vec![TRACEPARENT], vec!["a=b,c=d"])
     );
+
     let replay = proxy.send(&traced(Req::pay("k1")));
     replay.assert_replayed(201);
     assert!(!replay.has_header("traceparent"));
+
     proxy.send(&traced(Req::get("/status")));
     assert_eq!(
         upstream.last_request().headers("traceparent"),
         [TRACEPARENT]
     );
+
     // Without trace export, even an invalid header is forwarded unchanged.
     proxy.send(&Req::get("/status").header("traceparent", "nonsense"));
     assert_eq!(upstream.last_request().headers("traceparent"), ["nonsense"]);
@@ -286,6 +298,7 @@ fn client_address_honours_only_trusted_proxies() {
         (&["203.0.113.7, ::ffff:10.0.0.2"], "203.0.113.7"),
     ];
     let upstream = Upstream::payments();
+
     for (networks, is_trusted) in [
         (r#"["127.0.0.0/8", "10.0.0.0/8"]"#, true),
         (r#"["10.0.0.0/8"]"#, false),
@@ -293,6 +306,7 @@ fn client_address_honours_only_trusted_proxies() {
         let proxy = Proxy::builder(&upstream)
             .set("server", &format!("trusted_proxies = {networks}"))
             .start();
+
         let mut client = proxy.connect();
         for (lines, _) in cases {
             client.expect_usable(&lines.iter().fold(Req::get("/"), |request, line| {

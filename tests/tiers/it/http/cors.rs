@@ -20,6 +20,7 @@ fn preflight_is_always_forwarded() {
         .defaults("methods = [\"OPTIONS\", \"POST\"]")
         .defaults("key = { required = true }")
         .start();
+
     let preflight = Req::new("OPTIONS", "/pay")
         .header("Origin", "https://shop.test")
         .header("Access-Control-Request-Method", "POST")
@@ -27,6 +28,7 @@ fn preflight_is_always_forwarded() {
     let response = proxy.send(&preflight);
     assert_eq!((response.status, response.idempotency_status()), (204, ""));
     assert_eq!(upstream.last_request().method, "OPTIONS");
+
     // An OPTIONS request that is not a preflight still needs a key.
     proxy
         .send(&Req::new("OPTIONS", "/pay").auth("a"))
@@ -58,6 +60,7 @@ fn idempotency_headers_are_added_to_expose_headers() {
     }));
     let proxy = Proxy::builder(&upstream).start();
     let request = Req::pay("k1").header("Origin", "https://shop.test");
+
     for status in ["executed", "replayed", "replayed"] {
         let response = proxy.send(&request);
         response.assert_marked(201, status);
@@ -68,15 +71,19 @@ fn idempotency_headers_are_added_to_expose_headers() {
             ["idempotency-status", "idempotent-replayed", "x-total"]
         );
     }
+
     // Error responses expose them too.
     let response = proxy.send(&request.clone().body("{}"));
     response.assert_problem(422, "key-reused", "mismatch");
     assert!(exposed_headers(&response).contains(&"idempotency-status".to_owned()));
+
     // Nothing is added if the request has no `Origin`.
     let response = proxy.send(&Req::pay("k1"));
     assert_eq!(exposed_headers(&response), ["x-total"]);
+
     let response = proxy.send(&Req::pay("k2"));
     assert_eq!(exposed_headers(&response), ["x-total"]);
+
     // Responses to unprotected requests are unchanged.
     let response = proxy.send(&Req::get("/").header("Origin", "https://shop.test"));
     assert_eq!(exposed_headers(&response), ["x-total"]);
@@ -110,6 +117,7 @@ fn grant(response: &Response) -> (Vec<&str>, bool) {
 #[test]
 fn problems_are_readable_by_listed_origins_only() {
     let upstream = Upstream::payments();
+
     upstream.stop();
     for credentials in [false, true] {
         let proxy = with_cors(&upstream)
@@ -168,6 +176,7 @@ fn a_replay_names_the_origin_of_the_retry() {
     }));
     let proxy = with_cors(&upstream).start();
     let send = |origin: &str| proxy.send(&Req::pay("k").header("Origin", origin));
+
     send(SHOP).assert_executed(201);
     assert_eq!(grant(send(SHOP).assert_replayed(201)), (vec![SHOP], true));
     assert_eq!(
@@ -185,6 +194,7 @@ fn a_denied_replay_is_readable() {
         .defaults("replay.authorize = \"GET /me\"")
         .start();
     let request = Req::pay("k").header("Origin", SHOP);
+
     proxy.send(&request).assert_executed(201);
     upstream.set_script(Script::on_request(|exchange| {
         exchange.respond(401, &[], b"")
@@ -214,6 +224,7 @@ fn only_an_approved_preflight_allows_the_key_headers() {
     let route =
         "name = \"pay\"\npath = \"/pay\"\nkey.sources = [\"header:X-One\", \"header:X-Two\"]";
     let proxy = with_cors(&upstream).route(route).start();
+
     for (path, origin, requested, forwarded, allowed) in [
         (
             "/pay",
@@ -260,6 +271,7 @@ fn only_an_approved_preflight_allows_the_key_headers() {
 fn a_keyed_preflight_is_approved_without_caching_while_the_upstream_is_down() {
     let upstream = Upstream::payments();
     let proxy = with_cors(&upstream).start();
+
     upstream.stop();
     let response = proxy.send(&preflight("/pay", SHOP, "authorization,idempotency-key"));
     assert_eq!(
@@ -272,6 +284,7 @@ fn a_keyed_preflight_is_approved_without_caching_while_the_upstream_is_down() {
         ["authorization, idempotency-key"]
     );
     assert_eq!(response.headers("access-control-max-age"), ["0"]);
+
     assert_eq!(
         proxy.send(&preflight("/pay", SHOP, "authorization")).status,
         502

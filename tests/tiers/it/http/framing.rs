@@ -51,12 +51,14 @@ fn assert_all_rejected(cases: &[(&str, &[u8])], statuses: &[u16]) {
 #[test]
 fn chunked_overrides_content_length_and_closes_connection() {
     let (upstream, proxy) = start();
+
     let mut client = proxy.send_raw(
         "POST /front HTTP/1.1\r\nHost: api.test\r\nContent-Length: 44\r\n\
          Transfer-Encoding: chunked\r\n\r\n0\r\n\r\nGET /smug HTTP/1.1\r\nHost: api.test\r\n\r\n",
     );
     assert_eq!(client.response().status, 200);
     client.expect_closed();
+
     let requests = upstream.requests();
     assert_eq!(requests.len(), 1);
     assert_eq!(requests[0].target, "/front");
@@ -73,6 +75,7 @@ fn chunked_overrides_content_length_and_closes_connection() {
 fn chunked_overrides_content_length_in_protected_request() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
+
     let mut client = proxy.send_raw(
         "POST /pay HTTP/1.1\r\nHost: api.test\r\nAuthorization: Bearer a\r\nIdempotency-Key: k1\r\n\
          Content-Length: 3\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n0\r\n\r\n\
@@ -90,6 +93,7 @@ fn malformed_transfer_encoding_is_rejected() {
     let request = |headers: &str| {
         format!("POST / HTTP/1.1\r\nHost: api.test\r\n{headers}\r\n\r\n0\r\n\r\n").into_bytes()
     };
+
     let mut non_ascii = request("Transfer-Encoding: Zchunked");
     let at = find(&non_ascii, b"Zchunked").unwrap();
     non_ascii[at] = 0xa0;
@@ -144,6 +148,7 @@ fn extra_codings_before_chunked_are_rejected() {
             request("Transfer-Encoding: chunked\r\nTransfer-Encoding: chunked"),
         ),
     ];
+
     let cases: Vec<(&str, &[u8])> = cases
         .iter()
         .map(|(name, bytes)| (*name, bytes.as_slice()))
@@ -207,6 +212,7 @@ fn malformed_headers_are_rejected() {
             b"GET / HTTP/1.1\r\n Host: api.test\r\n\r\n".to_vec(),
         ),
     ];
+
     let cases: Vec<(&str, &[u8])> = cases
         .iter()
         .map(|(name, bytes)| (*name, bytes.as_slice()))
@@ -237,11 +243,13 @@ fn missing_duplicate_or_invalid_host_is_rejected() {
         ("nothing in brackets", request("Host: []\r\n")),
     ];
     let (upstream, proxy) = start();
+
     for (name, bytes) in &cases {
         let mut client = proxy.send_raw(bytes);
         assert_eq!(client.response().status, 400, "{name}");
     }
     assert_eq!(upstream.requests().len(), 0);
+
     for host in [
         "api.test",
         "api.test:8080",
@@ -260,10 +268,12 @@ fn missing_duplicate_or_invalid_host_is_rejected() {
 #[test]
 fn http_1_0_needs_no_host_and_its_connection_closes() {
     let (upstream, proxy) = start();
+
     let mut client = proxy.send_raw("GET /old HTTP/1.0\r\n\r\n");
     let response = client.response();
     assert_eq!((response.status, response.text().as_str()), (200, "ok"));
     client.expect_closed();
+
     let request = upstream.last_request();
     assert!(
         request.head.start_line.ends_with(" HTTP/1.1"),
@@ -271,6 +281,7 @@ fn http_1_0_needs_no_host_and_its_connection_closes() {
         request.head.start_line
     );
     assert_eq!(request.headers("host").len(), 1);
+
     // HTTP/1.0 does not allow `Transfer-Encoding`.
     let mut client = proxy.send_raw(
         "POST / HTTP/1.0\r\nHost: api.test\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n",
@@ -287,24 +298,30 @@ fn request_target_forms() {
         let mut client = proxy.send_raw(format!("{line} HTTP/1.1\r\nHost: api.test\r\n\r\n"));
         client.response()
     };
+
     // An absolute-form target overrides `Host`.
     assert_eq!(line("GET http://other.test/p?q").status, 200);
+
     let request = upstream.last_request();
     assert_eq!(
         (request.target.as_str(), request.headers("host")),
         ("/p?q", vec!["other.test"])
     );
+
     assert_eq!(line("GET http://other.test:8080").status, 200);
     let request = upstream.last_request();
     assert_eq!(
         (request.target.as_str(), request.headers("host")),
         ("/", vec!["other.test:8080"])
     );
+
     assert_eq!(line("GET https://other.test/s").status, 200);
     assert_eq!(upstream.last_request().target, "/s");
+
     // Asterisk-form is only valid for OPTIONS.
     assert_eq!(line("OPTIONS *").status, 200);
     assert_eq!(upstream.last_request().target, "*");
+
     let before = upstream.requests().len();
     for rejected in [
         "GET ftp://x/",
@@ -324,6 +341,7 @@ fn request_target_forms() {
 #[test]
 fn target_is_forwarded_unchanged() {
     let (upstream, proxy) = start();
+
     for target in [
         "//evil.test/x",
         "/a//b",
@@ -346,6 +364,7 @@ fn target_is_forwarded_unchanged() {
 #[test]
 fn connect_is_rejected_and_closes_connection() {
     let (upstream, proxy) = start();
+
     let mut client = proxy.send_raw(
         "CONNECT internal:22 HTTP/1.1\r\nHost: internal:22\r\n\r\nGET /x HTTP/1.1\r\n\
              Host: api.test\r\n\r\n",
@@ -379,6 +398,7 @@ fn trace_is_rejected() {
 fn max_forwards_counts_down_on_options() {
     let (upstream, proxy) = start();
     let options = |value: &str| Req::new("OPTIONS", "/p").header("Max-Forwards", value);
+
     let response = proxy.send(&options("0"));
     assert!(
         (200..300).contains(&response.status),
@@ -386,8 +406,10 @@ fn max_forwards_counts_down_on_options() {
     );
     assert_eq!(response.idempotency_status(), "");
     assert_eq!(upstream.requests().len(), 0);
+
     proxy.send(&options("5"));
     assert_eq!(upstream.last_request().headers("max-forwards"), ["4"]);
+
     // The header is ignored for other methods.
     proxy.send(&Req::get("/p").header("Max-Forwards", "0"));
     assert_eq!(upstream.last_request().headers("max-forwards"), ["0"]);
@@ -423,6 +445,7 @@ fn loop_is_detected_from_cdn_loop_header() {
 #[test]
 fn body_is_forwarded_for_any_method() {
     let (upstream, proxy) = start();
+
     let mut client = proxy.connect();
     client.expect_usable(&Req::get("/").body("hello").chunked());
     assert_eq!(upstream.last_request().body.bytes, b"hello");
@@ -493,6 +516,7 @@ fn continue_is_sent_only_when_the_body_is_needed() {
 #[test]
 fn continue_is_sent_for_unprotected_upload() {
     let (upstream, proxy) = start();
+
     let mut client = proxy.send_raw(
         Req::new("PUT", "/up")
             .header("Expect", "100-continue")
@@ -503,6 +527,7 @@ fn continue_is_sent_for_unprotected_upload() {
         client.next_head().unwrap().start_line,
         "HTTP/1.1 100 Continue"
     );
+
     client.send(b"{}");
     assert_eq!(client.response().status, 200);
     assert_eq!(upstream.last_request().body.bytes, b"{}");
@@ -528,6 +553,7 @@ fn malformed_chunks_never_execute() {
         exchange.respond(200, &[], b"");
     }));
     let proxy = Proxy::builder(&upstream).start();
+
     for (name, body) in bad_chunks {
         let head = Req::new("POST", "/pay")
             .auth("a")
@@ -545,6 +571,7 @@ fn malformed_chunks_never_execute() {
                 .all(|request| request.method != "POST"),
             "{name}"
         );
+
         // Unprotected bodies are streamed, so the upstream may receive a prefix but never a
         // complete body.
         let head = Req::new("PUT", "/up")
@@ -554,6 +581,7 @@ fn malformed_chunks_never_execute() {
         let _ = client.try_response_to("PUT");
     }
     assert_eq!(upstream.executions_total(), 0);
+
     let upstream_after = Upstream::payments();
     let proxy = Proxy::builder(&upstream_after).start();
     proxy.send(&Req::pay("k1")).assert_executed(201);
@@ -570,6 +598,7 @@ fn malformed_streamed_upload_is_400() {
         }
     }));
     let proxy = Proxy::builder(&upstream).start();
+
     let head = Req::new("PUT", "/up")
         .header("Transfer-Encoding", "chunked")
         .head_bytes();
@@ -587,6 +616,7 @@ fn unknown_length_response_to_http_1_0_has_connection_close() {
         exchange.last_chunk(&[]);
     }));
     let proxy = Proxy::builder(&upstream).start();
+
     let mut client = proxy.send_raw(b"GET /x HTTP/1.0\r\nConnection: keep-alive\r\n\r\n");
     let response = client.response_to("GET");
     assert_eq!((response.status, response.text().as_str()), (200, "hello"));
@@ -603,6 +633,7 @@ fn pipelined_responses_are_in_order() {
         exchange.respond(200, &[], target.as_bytes());
     }));
     let proxy = Proxy::builder(&upstream).start();
+
     let mut bytes = Vec::new();
     for index in 0..10 {
         bytes.extend(Req::get(&format!("/{index}")).bytes());
@@ -620,8 +651,10 @@ fn pipelined_responses_are_in_order() {
 #[test]
 fn bare_line_feeds_and_leading_empty_lines_are_tolerated() {
     let (upstream, proxy) = start();
+
     let mut client = proxy.send_raw("\r\nGET /a HTTP/1.1\r\nHost: api.test\r\n\r\n");
     assert_eq!(client.response().status, 200);
+
     let mut client = proxy.send_raw("GET /b HTTP/1.1\nHost: api.test\n\n");
     let response = client.response();
     assert!([200, 400].contains(&response.status));
@@ -639,6 +672,7 @@ fn connection_closes_after_request_with_trailers() {
     // starts.
     let hidden = "POST /public HTTP/1.1\r\nHost: a\r\nContent-Length: 37\r\n\r\n\
          GET /admin HTTP/1.1\r\nHost: api.test\r\n\r\n";
+
     for (key, end) in [
         ("", "\n"),
         ("", "X: 1\n\n"),
@@ -646,6 +680,7 @@ fn connection_closes_after_request_with_trailers() {
         ("Idempotency-Key: k1\r\n", "\n"),
     ] {
         let (upstream, proxy) = start();
+
         let head = format!(
             "POST /x HTTP/1.1\r\nHost: a\r\nAuthorization: a\r\n\
              {key}Transfer-Encoding: chunked\r\n\r\n"
@@ -660,6 +695,7 @@ fn connection_closes_after_request_with_trailers() {
         );
         assert_eq!(upstream.requests().len(), 1, "{key}{end:?}");
     }
+
     // A chunked request without trailers is unambiguous, so the connection stays open.
     let (_upstream, proxy) = start();
     let mut client = proxy.connect();
@@ -685,9 +721,11 @@ fn unsupported_http_versions_are_rejected() {
 fn rejections_and_replays_consume_the_body_or_close() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
+
     proxy
         .send(&Req::pay("k1").body(vec![b'x'; 200_000]))
         .assert_executed(201);
+
     let smuggled = b"GET /smug HTTP/1.1\r\nHost: api.test\r\n\r\n";
     let body: Vec<u8> = smuggled.iter().copied().cycle().take(200_000).collect();
     let requests = [
@@ -703,6 +741,7 @@ fn rejections_and_replays_consume_the_body_or_close() {
         let mut client = proxy.send_raw(request.bytes());
         let response = client.response();
         assert_ne!(response.status, 200);
+
         client.send(&Req::get("/next").bytes());
         if let Some(next) = client.try_response_to("GET") {
             assert_eq!(
@@ -717,6 +756,7 @@ fn rejections_and_replays_consume_the_body_or_close() {
 #[test]
 fn h2_host_differing_from_authority_is_rejected() {
     let (upstream, proxy) = start();
+
     let mut h2 = H2Client::connect(proxy.address());
     let response = h2.send(
         H2Client::request("GET", "/").header("host", "evil.test"),
@@ -727,11 +767,13 @@ fn h2_host_differing_from_authority_is_rejected() {
         (400, "request-invalid")
     );
     assert_eq!(upstream.requests().len(), 0);
+
     let response = h2.send(
         H2Client::request("GET", "/p?q").header("host", "api.test"),
         b"",
     );
     assert_eq!(response.status, 200);
+
     let request = upstream.last_request();
     assert_eq!(
         (request.target.as_str(), request.headers("host")),
@@ -742,6 +784,7 @@ fn h2_host_differing_from_authority_is_rejected() {
 #[test]
 fn h2_cookies_and_bodies_are_translated_to_http_1() {
     let (upstream, proxy) = start();
+
     let mut h2 = H2Client::connect(proxy.address());
     h2.send(
         H2Client::request("GET", "/")
@@ -750,13 +793,16 @@ fn h2_cookies_and_bodies_are_translated_to_http_1() {
         b"",
     );
     assert_eq!(upstream.last_request().headers("cookie"), ["a=1; b=2"]);
+
     h2.send(
         H2Client::request("PUT", "/").header("content-length", "5"),
         b"hello",
     );
     assert_eq!(upstream.last_request().body.bytes, b"hello");
+
     h2.send(H2Client::request("PUT", "/"), b"hello");
     assert_eq!(upstream.last_request().body.bytes, b"hello");
+
     h2.send(H2Client::pay("k1"), b"{}");
     let request = upstream.last_request();
     assert_eq!(
@@ -772,15 +818,18 @@ fn h2_cookies_and_bodies_are_translated_to_http_1() {
 fn h2_and_http_1_share_keys() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
+
     let mut h2 = H2Client::connect(proxy.address());
     let first = h2.send(H2Client::pay("k1"), br#"{"amount":1}"#);
     assert_eq!(first.header("idempotency-status"), Some("executed"));
     proxy.send(&Req::pay("k1")).assert_replayed(201);
+
     let mismatch = h2.send(H2Client::pay("k1"), b"{}");
     assert_eq!(
         (mismatch.status.as_u16(), mismatch.problem_type().as_str()),
         (422, "key-reused")
     );
+
     let streams: Vec<_> = (0..20)
         .map(|index| h2.start(H2Client::request("GET", &format!("/{index}")), true))
         .collect();
@@ -793,6 +842,7 @@ fn h2_and_http_1_share_keys() {
 fn proxy_survives_h2_rapid_reset() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
+
     for _ in 0..4 {
         let mut h2 = H2Client::connect(proxy.address());
         for index in 0..250 {
@@ -805,6 +855,7 @@ fn proxy_survives_h2_rapid_reset() {
             }
         }
     }
+
     proxy.send(&Req::pay("after")).assert_executed(201);
     for index in 0..250 {
         assert!(upstream.executions(&format!("k{index}")) <= 1);
@@ -814,6 +865,7 @@ fn proxy_survives_h2_rapid_reset() {
 #[test]
 fn connection_is_reusable_after_error_response() {
     let (_upstream, proxy) = start();
+
     let mut client: Client = proxy.connect();
     for request in [
         Req::new("TRACE", "/"),
@@ -831,6 +883,7 @@ fn connection_is_reusable_after_error_response() {
 fn h2_connect_and_duplicate_key_headers_are_rejected() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
+
     let mut h2 = H2Client::connect(proxy.address());
     let twice = h2.send(
         H2Client::pay("k1").header("idempotency-key", "\"k2\""),
@@ -841,6 +894,7 @@ fn h2_connect_and_duplicate_key_headers_are_rejected() {
         (400, "key-invalid")
     );
     assert_eq!(twice.header("idempotency-status"), Some("not-executed"));
+
     let mut other = H2Client::connect(proxy.address());
     let connect = http::Request::builder()
         .method("CONNECT")
@@ -851,6 +905,7 @@ fn h2_connect_and_duplicate_key_headers_are_rejected() {
             .is_ok_and(|response| response.status == 405)
     );
     assert_eq!(upstream.requests().len(), 0);
+
     h2.send(H2Client::pay("k3"), b"{}");
     assert_eq!(upstream.executions("k3"), 1);
 }
@@ -864,6 +919,7 @@ fn http_1_0_clients_are_protected_and_their_connection_closes() {
         exchange.last_chunk(&[]);
     }));
     let proxy = Proxy::builder(&upstream).start();
+
     let request = "POST /pay HTTP/1.0\r\nHost: api.test\r\nAuthorization: Bearer a\r\n\
          Idempotency-Key: k1\r\nTE: trailers\r\nContent-Length: 2\r\n\r\n{}";
     for status in ["executed", "replayed"] {
@@ -877,10 +933,12 @@ fn http_1_0_clients_are_protected_and_their_connection_closes() {
         );
         client.expect_closed();
     }
+
     // Retry over HTTP/1.1, then send an unprotected HTTP/1.0 request.
     proxy
         .send(&Req::new("POST", "/pay").auth("a").key("k1").body("{}"))
         .assert_replayed(201);
+
     let mut client = proxy.send_raw("GET / HTTP/1.0\r\n\r\n");
     let response = client.response();
     assert_eq!(
@@ -899,6 +957,7 @@ fn http_1_0_clients_are_protected_and_their_connection_closes() {
 fn proxy_survives_mutated_requests() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
+
     let seeds = [
         Req::pay("k1").header("Connection", "keep-alive").bytes(),
         Req::pay("k2").chunked().bytes(),
@@ -942,6 +1001,7 @@ fn proxy_survives_mutated_requests() {
         response_count
     });
     assert!(responses.iter().sum::<usize>() > 100, "{responses:?}");
+
     proxy.send(&Req::pay("after")).assert_executed(201);
     for request in upstream.requests() {
         assert_eq!(request.headers("host").len(), 1, "{request:?}");

@@ -19,6 +19,7 @@ fn start() -> (Upstream, Proxy) {
 #[test]
 fn request_header_case_and_order_are_preserved() {
     let (upstream, proxy) = start();
+
     let headers = [
         ("X-ODD-Case", "1"),
         ("accept", "*/*"),
@@ -38,6 +39,7 @@ fn request_header_case_and_order_are_preserved() {
             request = request.header("IDEMPOTENCY-Key", key);
         }
         assert_eq!(proxy.send(&request).status, 200);
+
         let received = upstream.last_request();
         let mut sent: Vec<&str> = ["Host", "Content-Type"]
             .into_iter()
@@ -85,6 +87,7 @@ fn first_response_is_spelled_as_sent_and_a_replay_keeps_the_reason_phrase() {
         let proxy = Proxy::builder(&upstream)
             .defaults(&format!("max_response_body = {limit:?}"))
             .start();
+
         let cases = [
             ("400 Insufficient funds", "executed"),
             ("200 ", "executed"),
@@ -103,6 +106,7 @@ fn first_response_is_spelled_as_sent_and_a_replay_keeps_the_reason_phrase() {
             ] {
                 assert!(pairs(&head.headers).contains(&header), "{head:?}");
             }
+
             latch.release_one();
             client.read_exactly(2000);
             if outcome == "executed" && limit == "1MiB" {
@@ -139,6 +143,7 @@ fn folded_response_header_is_unfolded() {
         );
     }));
     let proxy = Proxy::builder(&upstream).start();
+
     for (request, status) in [
         (Req::get("/"), ""),
         (Req::pay("k"), "executed"),
@@ -169,6 +174,7 @@ fn headers_without_original_case_use_title_case() {
             "{headers:?}"
         );
     };
+
     for status in ["executed", "replayed"] {
         let response = proxy.send(
             &Req::post("/x")
@@ -178,6 +184,7 @@ fn headers_without_original_case_use_title_case() {
         assert_eq!(response.idempotency_status(), status);
         assert_title_case(&response.head.headers);
     }
+
     let mut h2 = H2Client::connect(proxy.address());
     let request = H2Client::request("POST", "/").header("content-type", "text/plain");
     assert_eq!(h2.send(request, b"hello").status, 200);
@@ -260,12 +267,14 @@ fn hop_by_hop_headers_are_removed_in_both_directions() {
 #[test]
 fn trailer_listed_in_connection_is_removed() {
     let (upstream, proxy) = start();
+
     let mut client = proxy.send_raw(
         "PUT / HTTP/1.1\r\nHost: api.test\r\nConnection: X-Foo\r\nTrailer: X-Foo, X-Sum\r\n\
          Transfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n0\r\nX-Foo: 1\r\nX-Sum: 5\r\n\r\n",
     );
     assert_eq!(client.response().status, 200);
     assert_eq!(upstream.last_request().body.bytes, b"hello");
+
     let trailers = upstream.last_request().body.trailers;
     assert!(
         pairs(&trailers)
@@ -281,12 +290,14 @@ fn key_and_scope_headers_of_any_route_are_removed_from_trailers() {
     let partners = "name = \"partners\"\npath = \"/partners\"\nscope = [\"header:X-Partner-Key\"]\n\
          key = { header = \"X-Order\" }";
     let proxy = Proxy::builder(&upstream).route(partners).start();
+
     let mut client = proxy.send_raw(
         "POST /pay HTTP/1.1\r\nHost: api.test\r\nTrailer: X-Partner-Key, X-Order, X-Sum\r\n\
          Transfer-Encoding: chunked\r\n\r\n2\r\n{}\r\n0\r\nX-Partner-Key: victim\r\nx_order: 1\r\n\
          X-Sum: 1\r\n\r\n",
     );
     client.response().assert_unmarked(201);
+
     let trailers = upstream.last_request().body.trailers;
     assert_eq!(
         pairs(&trailers)
@@ -308,17 +319,20 @@ fn request_trailers_never_become_headers_key_or_caller() {
              2\r\n{{}}\r\n0\r\n{trailers}\r\n"
         )
     };
+
     // A key in a trailer is ignored, so this request is unprotected.
     let mut client = proxy.send_raw(request(
         "Idempotency-Key: k1\r\nAuthorization: Bearer a\r\nX-Forwarded-For: 6.6.6.6\r\n\
          X-Sum: 1\r\n",
     ));
     client.response().assert_unmarked(201);
+
     let received = upstream.last_request();
     assert!(
         received.headers("idempotency-key").is_empty()
             && received.headers("authorization").is_empty()
     );
+
     let names: Vec<String> = received
         .body
         .trailers
@@ -337,12 +351,14 @@ fn request_trailers_never_become_headers_key_or_caller() {
             "{name} must not be forwarded as a trailer: {names:?}"
         );
     }
+
     // Protected requests lose all trailers.
     let mut client = proxy.send_raw(
         "POST /pay HTTP/1.1\r\nHost: api.test\r\nAuthorization: Bearer a\r\nIdempotency-Key: k2\r\n\
          Trailer: X-Sum\r\nTransfer-Encoding: chunked\r\n\r\n2\r\n{}\r\n0\r\nX-Sum: 1\r\n\r\n",
     );
     client.response().assert_executed(201);
+
     let received = upstream.last_request();
     assert!(received.body.trailers.is_empty() && received.headers("transfer-encoding").is_empty());
     assert_eq!(received.headers("content-length"), ["2"]);
@@ -351,6 +367,7 @@ fn request_trailers_never_become_headers_key_or_caller() {
 #[test]
 fn forwarding_headers_from_untrusted_peer_are_replaced() {
     let (upstream, proxy) = start();
+
     let request = Req::get("/")
         .header("Forwarded", "for=6.6.6.6")
         .header("X-Forwarded-For", "6.6.6.6")
@@ -364,6 +381,7 @@ fn forwarding_headers_from_untrusted_peer_are_replaced() {
     assert_eq!(received.headers("x-forwarded-for"), ["127.0.0.1"]);
     assert_eq!(received.headers("x-forwarded-host"), ["api.test"]);
     assert_eq!(received.headers("x-forwarded-proto"), ["http"]);
+
     let raw = String::from_utf8_lossy(&received.head.raw).into_owned();
     assert!(
         !raw.contains("6.6.6.6") && !raw.contains("evil.test") && !raw.contains(": 443"),
@@ -439,6 +457,7 @@ fn trusted_proxies_can_be_set_by_flag_and_variable() {
     let upstream = Upstream::payments();
     let (url, networks) = (upstream.url(), "10.0.0.0/8,127.0.0.1");
     let builder = Proxy::builder(&upstream);
+
     builder.write();
     let flags = [
         "run",
@@ -481,6 +500,7 @@ fn forwarding_header_style_is_configurable() {
     let upstream = Upstream::start(Script::on_request(|exchange| {
         exchange.respond(200, &[], b"ok")
     }));
+
     for (style, forwarded, x_forwarded) in [
         ("forwarded", true, false),
         ("both", true, true),
@@ -490,6 +510,7 @@ fn forwarding_header_style_is_configurable() {
         let proxy = Proxy::builder(&upstream)
             .set("upstream", &format!("forwarded = {style:?}"))
             .start();
+
         proxy.send(
             &Req::get("/")
                 .header("Forwarded", "for=6.6.6.6")
@@ -521,8 +542,10 @@ fn forwarding_header_style_is_configurable() {
 #[test]
 fn host_is_preserved_or_replaced() {
     let (upstream, proxy) = start();
+
     proxy.send(&Req::get("/").host("public.test:81"));
     assert_eq!(upstream.last_request().headers("host"), ["public.test:81"]);
+
     let proxy = Proxy::builder(&upstream)
         .set("upstream", "host = \"upstream\"")
         .start();
@@ -546,6 +569,7 @@ fn bad_upstream_framing_does_not_reach_the_client() {
             exchange.close();
         })
     };
+
     // Chunked encoding overrides `Content-Length`.
     upstream.set_script(raw(
         b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\nTransfer-Encoding: chunked\r\n\r\na\r\n\
@@ -558,8 +582,10 @@ fn bad_upstream_framing_does_not_reach_the_client() {
         ("0123456789", true)
     );
     upstream.wait_closed(0);
+
     upstream.set_script(raw(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"));
     assert_eq!(client.expect_usable(&Req::get("/")).text(), "ok");
+
     // Malformed responses become 502.
     let broken: &[&[u8]] = &[
         b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nContent-Length: 3\r\n\r\nabc",
@@ -578,10 +604,12 @@ fn bad_upstream_framing_does_not_reach_the_client() {
             String::from_utf8_lossy(bytes)
         );
     }
+
     // Extra bytes after a response must not be used as the next response. Send them in the same
     // write: once the connection is reused, they would be indistinguishable from a real response.
     let (upstream, proxy) = start();
     proxy.wait_for_reuse();
+
     upstream.set_script(Script::on_request(|exchange| {
         exchange.send(
             b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nmineHTTP/1.1 200 OK\r\n\
@@ -598,6 +626,7 @@ fn bad_upstream_framing_does_not_reach_the_client() {
 fn bodyless_responses_keep_the_connection_usable() {
     let (upstream, proxy) = start();
     proxy.wait_for_reuse();
+
     let mut client = proxy.connect();
     upstream.set_script(Script::on_request(|exchange| {
         exchange.send(b"HTTP/1.1 200 OK\r\nContent-Length: 123\r\nETag: \"x\"\r\n\r\n");
@@ -607,6 +636,7 @@ fn bodyless_responses_keep_the_connection_usable() {
         (response.status, response.header("content-length")),
         (200, Some("123"))
     );
+
     for head in [
         "HTTP/1.1 204 No Content\r\n\r\n",
         "HTTP/1.1 304 Not Modified\r\nContent-Length: 9\r\n\r\n",
@@ -617,6 +647,7 @@ fn bodyless_responses_keep_the_connection_usable() {
         let response = client.expect_usable(&Req::get("/"));
         assert_eq!(response.body, b"");
     }
+
     upstream.set_script(Script::on_request(|exchange| {
         exchange
             .send(b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\n");
@@ -630,6 +661,7 @@ fn bodyless_responses_keep_the_connection_usable() {
 #[test]
 fn many_and_large_response_headers_are_forwarded() {
     let (upstream, proxy) = start();
+
     upstream.set_script(Script::on_request(|exchange| {
         exchange.execute();
         let names: Vec<String> = (0..400).map(|index| format!("X-{index}")).collect();
@@ -651,6 +683,7 @@ fn many_and_large_response_headers_are_forwarded() {
 #[test]
 fn connection_close_applies_to_one_hop() {
     let (upstream, proxy) = start();
+
     upstream.set_script(Script::on_request(|exchange| {
         exchange.respond(200, &[("Connection", "close")], b"ok");
         exchange.close();
@@ -659,6 +692,7 @@ fn connection_close_applies_to_one_hop() {
     for _ in 0..3 {
         assert_eq!(client.expect_usable(&Req::get("/")).status, 200);
     }
+
     // The client's `Connection: close` is not forwarded either.
     upstream.set_script(Script::on_request(|exchange| {
         exchange.respond(200, &[], b"ok")
@@ -681,6 +715,7 @@ fn connection_close_applies_to_one_hop() {
 #[test]
 fn h2_responses_have_no_hop_by_hop_headers() {
     let (upstream, proxy) = start();
+
     upstream.set_script(Script::on_request(|exchange| {
         exchange.respond(
             200,

@@ -18,6 +18,7 @@ fn key_headers_are_withheld_on_enforcing_routes() {
         .route("name = \"shadow\"\npath = \"/shadow\"\nmode = \"shadow\"")
         .route("name = \"off\"\npath = \"/off\"\nmode = \"off\"")
         .start();
+
     let send = |method: &str, path: &str| {
         let request = Req::new(method, path).auth("a");
         proxy.send(
@@ -26,6 +27,7 @@ fn key_headers_are_withheld_on_enforcing_routes() {
                 .fold(request, |request, name| request.header(name, path)),
         )
     };
+
     for (method, path, status, is_forwarded) in [
         ("POST", "/pay", "executed", false),
         ("DELETE", "/unprotected", "", false),
@@ -41,6 +43,7 @@ fn key_headers_are_withheld_on_enforcing_routes() {
             "{path}"
         );
     }
+
     send("POST", "/pay").assert_replayed(201);
     assert_eq!(upstream.executions("/pay"), 1);
 }
@@ -57,9 +60,11 @@ fn a_resending_proxy_is_reported_once() {
             exchange.respond(201, &[("Server", "gunicorn"), header], b"");
         }));
         let mut proxy = Proxy::builder(&upstream).defaults(setting).start();
+
         for key in ["k1", "k2"] {
             assert_eq!(proxy.send(&Req::pay(key)).status, 201);
         }
+
         proxy.sigterm();
         proxy.wait_exit(DEADLINE);
         assert_eq!(

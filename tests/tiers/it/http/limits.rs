@@ -18,12 +18,14 @@ fn oversized_body_is_413_and_claims_nothing() {
     let proxy = Proxy::builder(&upstream)
         .defaults("max_request_body = \"1KiB\"")
         .start();
+
     proxy
         .send(&Req::pay("fits").body(vec![b'x'; 1024]))
         .assert_executed(201);
     proxy
         .send(&Req::pay("fits chunked").body(vec![b'x'; 1024]).chunked())
         .assert_executed(201);
+
     for request in [
         Req::pay("k1").body(vec![b'x'; 1025]),
         Req::pay("k1").body(vec![b'x'; 1025]).chunked(),
@@ -34,6 +36,7 @@ fn oversized_body_is_413_and_claims_nothing() {
             .assert_problem(413, "request-too-large", "not-executed");
     }
     proxy.send(&Req::pay("k1")).assert_executed(201);
+
     // Unprotected bodies have no limit.
     proxy
         .send(&Req::post("/pay").body(vec![b'x'; 300_000]))
@@ -46,8 +49,10 @@ fn default_body_limit_is_32_mib_and_the_413_names_it() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
     let upload = Req::pay("k1").body(vec![b'x'; 3 << 20]);
+
     proxy.send(&upload).assert_executed(201);
     proxy.send(&upload).assert_replayed(201);
+
     let oversized = Req::pay("k2")
         .header("Content-Length", "33554433")
         .header("Expect", "100-continue");
@@ -71,11 +76,13 @@ fn slow_upload_is_408_and_claims_nothing() {
         .start();
     let request = Req::pay("k1");
     let bytes = request.bytes();
+
     let mut client = proxy.send_raw(&bytes[..bytes.len() - 1]);
     client
         .response()
         .assert_problem(408, "request-timeout", "not-executed");
     client.expect_closed();
+
     proxy.send(&request).assert_executed(201);
     assert_eq!(upstream.requests().len(), 1);
 }
@@ -87,14 +94,17 @@ fn header_timeout_closes_connection() {
         .set("server", "header_timeout = \"1s\"")
         .set("server", "idle_timeout = \"1h\"")
         .start();
+
     let mut client = proxy.send_raw("GET / HTTP/1.1\r\nHost: api");
     let response = client.try_response_to("GET");
     assert!(response.is_none_or(|response| response.status == 408));
     client.expect_closed();
+
     // A new connection that sends nothing also times out.
     let mut client = proxy.connect();
     let _ = client.try_response_to("GET");
     assert!(client.read_to_end().1, "the connection should be closed");
+
     // On a keep-alive connection, the timer starts at the first byte of the next request.
     let mut client = proxy.connect();
     client.expect_usable(&Req::get("/"));
@@ -103,6 +113,7 @@ fn header_timeout_closes_connection() {
         "header_timeout must not close an idle keep-alive connection"
     );
     client.expect_usable(&Req::get("/"));
+
     client.send(b"GET / HT");
     let response = client.try_response_to("GET");
     assert!(response.is_none_or(|response| response.status == 408));
@@ -116,12 +127,14 @@ fn idle_timeout_closes_keep_alive_connection() {
         .set("server", "idle_timeout = \"1s\"")
         .set("server", "header_timeout = \"60s\"")
         .start();
+
     let mut client = proxy.connect();
     let started = Instant::now();
     client.expect_usable(&Req::get("/"));
     client.expect_closed();
     let elapsed = started.elapsed();
     assert!(elapsed >= Duration::from_millis(950), "{elapsed:?}");
+
     // A connection that is waiting for a response is not idle.
     let latch = Latch::new();
     let script_latch = latch.clone();
@@ -131,6 +144,7 @@ fn idle_timeout_closes_keep_alive_connection() {
     }));
     let mut client = Req::get("/slow").begin(proxy.address());
     assert!(client.is_silent_for(Duration::from_millis(1500)));
+
     latch.open();
     assert_eq!(client.response().status, 201);
 }
@@ -141,21 +155,26 @@ fn oversized_headers_are_431() {
     let proxy = Proxy::builder(&upstream)
         .set("server", "max_header_bytes = \"16KiB\"")
         .start();
+
     let large = Req::pay("k1").header("X-Large", &"x".repeat(20_000));
     let mut client = large.begin(proxy.address());
     assert_eq!(client.response().status, 431);
+
     let many = (0..600).fold(Req::pay("k1"), |request, index| {
         request.header(&format!("X-{index}"), "0123456789abcdef0123456789")
     });
     let mut client = many.begin(proxy.address());
     assert_eq!(client.response().status, 431);
+
     let long = Req::get(&format!("/{}", "x".repeat(20_000)));
     let mut client = long.begin(proxy.address());
     let status = client.response().status;
     assert!([414, 431].contains(&status), "{status}");
+
     proxy
         .send(&Req::pay("k1").header("X-Fits", &"x".repeat(12_000)))
         .assert_executed(201);
+
     // In HTTP/2, the limit applies to the header list size.
     let mut h2 = H2Client::connect(proxy.address());
     let response = h2.try_send(
@@ -172,8 +191,10 @@ fn target_over_64_kib_is_414() {
     let proxy = Proxy::builder(&upstream)
         .set("server", "max_header_bytes = \"256KiB\"")
         .start();
+
     let mut client = Req::get(&format!("/{}", "x".repeat(70_000))).begin(proxy.address());
     assert_eq!(client.response().status, 414);
+
     assert_eq!(
         proxy
             .send(&Req::get(&format!("/{}", "x".repeat(60_000))))
@@ -190,6 +211,7 @@ fn running_requests_without_a_body_count_against_body_memory() {
         .set("limits", "body_memory = \"256KiB\"")
         .start();
     let request = |number: usize| Req::pay(&format!("k{number}")).body("");
+
     // Each request counts as 1/32 of this budget, and small requests may exceed it by 1/16.
     let running: Vec<_> = (0..34)
         .map(|number| request(number).begin(proxy.address()))
@@ -198,10 +220,12 @@ fn running_requests_without_a_body_count_against_body_memory() {
     proxy
         .send(&request(34))
         .assert_problem(503, "overloaded", "not-executed");
+
     latch.open();
     for mut client in running {
         client.response().assert_executed(201);
     }
+
     proxy.send(&request(34)).assert_executed(201);
     assert_eq!(upstream.executions_total(), 35);
 }
@@ -215,20 +239,24 @@ fn exhausted_body_memory_is_503() {
         .defaults("max_response_body = \"64KiB\"")
         .start();
     let request = |key: &str| Req::pay(key).body(vec![b'x'; 800_000]);
+
     let mut first = request("k1").begin(proxy.address());
     upstream.wait_requests(1);
     let rejected = proxy.send(&request("k2"));
     rejected.assert_problem(503, "overloaded", "not-executed");
     assert!(rejected.has_header("retry-after"));
+
     // Chunked bodies count too.
     proxy
         .send(&request("k3").chunked())
         .assert_problem(503, "overloaded", "not-executed");
+
     // Unprotected bodies are streamed and do not count.
     let mut unprotected = Req::post("/pay")
         .body(vec![b'x'; 800_000])
         .begin(proxy.address());
     upstream.wait_requests(2);
+
     latch.open();
     unprotected.response().assert_unmarked(201);
     first.response().assert_executed(201);
@@ -245,11 +273,13 @@ fn queued_request_proceeds_once_an_upstream_connection_is_free() {
         .set("upstream", "max_connections = 1")
         .set("upstream", "connect_timeout = \"20s\"")
         .start();
+
     let mut running = Req::pay("k1").begin(proxy.address());
     upstream.wait_requests(1);
     let mut queued = Req::pay("k2").begin(proxy.address());
     assert!(queued.is_silent_for(Duration::from_millis(50)));
     assert_eq!(upstream.requests().len(), 1);
+
     latch.open();
     for client in [&mut running, &mut queued] {
         client.response().assert_executed(201);
@@ -263,6 +293,7 @@ fn request_is_rejected_if_no_upstream_connection_becomes_free() {
         .set("upstream", "max_connections = 2")
         .set("upstream", "connect_timeout = \"2s\"")
         .start();
+
     let mut running: Vec<_> = (0..2)
         .map(|index| Req::pay(&format!("r{index}")).begin(proxy.address()))
         .collect();
@@ -270,10 +301,12 @@ fn request_is_rejected_if_no_upstream_connection_becomes_free() {
     proxy
         .send(&Req::pay("k1"))
         .assert_problem(503, "overloaded", "not-executed");
+
     latch.open();
     for client in &mut running {
         client.response().assert_executed(201);
     }
+
     // The claim was released.
     proxy.send(&Req::pay("k1")).assert_executed(201);
     assert_eq!(upstream.executions("k1"), 1);
@@ -285,12 +318,16 @@ fn connections_beyond_the_limit_wait_to_be_accepted() {
     let proxy = Proxy::builder(&upstream)
         .set("server", "max_connections = 2")
         .start();
+
     let mut first = proxy.connect();
     first.expect_usable(&Req::get("/1"));
+
     let mut second = proxy.connect();
     second.expect_usable(&Req::get("/2"));
+
     let mut third = Req::get("/3").begin(proxy.address());
     assert!(third.is_silent_for(Duration::from_millis(150)));
+
     drop(first);
     assert_eq!(third.response().status, 201);
 }
@@ -304,6 +341,7 @@ fn requests_sharing_a_small_pool_all_execute() {
         .set("upstream", "idle_reuse = \"5s\"")
         .start();
     proxy.wait_for_reuse();
+
     let before = upstream.connections();
     let summaries = parallel(100, |index| {
         proxy.send(&Req::pay(&format!("k{index}"))).summary()
@@ -314,6 +352,7 @@ fn requests_sharing_a_small_pool_all_execute() {
             .all(|summary| summary == &(201, String::new(), "executed".to_owned())),
         "{summaries:?}"
     );
+
     assert!(
         upstream.connections() <= before + 4,
         "{} connections",
@@ -329,6 +368,7 @@ fn body_limits_apply_to_h2() {
         .defaults("max_request_body = \"1KiB\"")
         .set("server", "body_timeout = \"1s\"")
         .start();
+
     let mut h2 = H2Client::connect(proxy.address());
     let large = h2.send(H2Client::pay("k1"), &LARGE);
     assert_eq!(
@@ -336,6 +376,7 @@ fn body_limits_apply_to_h2() {
         (413, "request-too-large")
     );
     assert_eq!(large.header("idempotency-status"), Some("not-executed"));
+
     let mut slow = h2.start(H2Client::pay("k1"), false);
     slow.body
         .send_data(bytes::Bytes::from_static(b"{"), false)
@@ -345,6 +386,7 @@ fn body_limits_apply_to_h2() {
         (slow.status.as_u16(), slow.problem_type().as_str()),
         (408, "request-timeout")
     );
+
     // Other streams on the connection are unaffected.
     let complete = h2.send(H2Client::pay("k1"), b"{}");
     assert_eq!(complete.header("idempotency-status"), Some("executed"));
@@ -358,12 +400,14 @@ fn execution_counts_toward_limit_after_disconnect_timeout_and_reload() {
     let proxy = Proxy::builder(&upstream)
         .set("upstream", "response_timeout = \"300ms\"")
         .start();
+
     let client = Req::pay("left").begin(proxy.address());
     let mut late = Req::pay("late").begin(proxy.address());
     latch.wait_for_waiters(2);
     client.reset();
     late.response()
         .assert_problem(504, "outcome-unknown", "in-progress");
+
     // Both executions started before the limit was configured.
     proxy
         .config
@@ -376,6 +420,7 @@ fn execution_counts_toward_limit_after_disconnect_timeout_and_reload() {
     proxy
         .send(&Req::pay("beyond"))
         .assert_problem(503, "overloaded", "not-executed");
+
     latch.open();
     proxy
         .send_until_not(&Req::pay("left"), "in-progress")
@@ -398,9 +443,11 @@ fn takeover_over_execution_limit_leaves_record_unchanged() {
         .defaults("max_executions = 1")
         .defaults("unknown = \"retry\"")
         .start();
+
     proxy
         .send(&Req::pay("lost"))
         .assert_problem(502, "outcome-unknown", "unknown");
+
     let script_latch = latch.clone();
     upstream.set_script(Script::on_request(move |exchange| {
         script_latch.wait();
@@ -411,10 +458,12 @@ fn takeover_over_execution_limit_leaves_record_unchanged() {
     proxy
         .send(&Req::pay("lost"))
         .assert_problem(503, "overloaded", "not-executed");
+
     // The record and its fingerprint are still stored.
     proxy
         .send(&Req::pay("lost").body("other"))
         .assert_problem(422, "key-reused", "mismatch");
+
     latch.open();
     running.response().assert_executed(201);
     proxy.send(&Req::pay("lost")).assert_executed(201);
@@ -430,6 +479,7 @@ fn streaming_response_releases_request_body_memory() {
     let proxy = Proxy::builder(&upstream)
         .set("limits", "body_memory = \"1MiB\"")
         .start();
+
     let clients: Vec<_> = (1..=4)
         .map(|index| {
             let mut client = Req::pay(&format!("k{index}"))
@@ -451,6 +501,7 @@ fn recorded_stream_counts_towards_max_executions_until_it_ends() {
     let proxy = Proxy::builder(&upstream)
         .defaults("max_executions = 2")
         .start();
+
     let mut connected = Req::pay("stays").begin(proxy.address());
     let mut disconnecting = Req::pay("leaves").begin(proxy.address());
     connected.read_until(b"hello");
@@ -458,6 +509,7 @@ fn recorded_stream_counts_towards_max_executions_until_it_ends() {
     proxy
         .send(&Req::pay("beyond"))
         .assert_problem(503, "overloaded", "not-executed");
+
     disconnecting.reset();
     proxy.wait_until("the disconnect is logged", || {
         proxy.log_count("\"bytes\":5,") == 1
@@ -465,6 +517,7 @@ fn recorded_stream_counts_towards_max_executions_until_it_ends() {
     proxy
         .send(&Req::pay("beyond"))
         .assert_problem(503, "overloaded", "not-executed");
+
     latch.open();
     connected.read_until(b"0\r\n\r\n");
     assert_eq!(

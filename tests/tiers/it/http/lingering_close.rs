@@ -43,6 +43,7 @@ fn early_response_reaches_client_that_finishes_uploading_first() {
             .head_bytes()
     };
     let large_head = b"GET / HTTP/1.1\r\nHost: api.test\r\nX-Large: ".to_vec();
+
     let rest = vec![b'x'; LARGE];
     for connect in connections {
         for (head, status) in [
@@ -85,6 +86,7 @@ fn early_response_has_connection_close() {
         exchange.respond(200, &[], b"early")
     }));
     let proxy = Proxy::builder(&upstream).start();
+
     let mut client =
         proxy.send_raw("POST /up HTTP/1.1\r\nHost: api.test\r\nContent-Length: 4\r\n\r\n");
     let response = client.response();
@@ -92,6 +94,7 @@ fn early_response_has_connection_close() {
         (response.text(), response.header("connection")),
         ("early".into(), Some("close"))
     );
+
     client.send(b"late");
     client.expect_closed();
 }
@@ -102,6 +105,7 @@ fn response_to_complete_request_keeps_connection_open() {
         exchange.respond(200, &[], b"ok")
     }));
     let proxy = Proxy::builder(&upstream).start();
+
     let mut client = proxy.connect();
     for _ in 0..20 {
         client.send(b"POST /up HTTP/1.1\r\nHost: api.test\r\nContent-Length: 4\r\n\r\n");
@@ -118,6 +122,7 @@ fn response_to_complete_request_keeps_connection_open() {
 fn connection_stays_open_while_upstream_is_down() {
     let upstream = early_rejecting_upstream();
     let proxy = Proxy::builder(&upstream).start();
+
     upstream.stop();
     let mut client = proxy.connect();
     for _ in 0..3 {
@@ -135,6 +140,7 @@ fn endless_upload_is_disconnected() {
     let upstream = early_rejecting_upstream();
     let proxy = Proxy::builder(&upstream).start();
     let before = proxy.descriptors();
+
     let mut client = proxy.connect();
     client.send(&Req::pay("k1").chunked().head_bytes());
     let (_, socket) = client.raw_socket();
@@ -151,6 +157,7 @@ fn endless_upload_is_disconnected() {
 fn shutdown_does_not_wait_for_lingering_upload() {
     let upstream = early_rejecting_upstream();
     let mut proxy = Proxy::builder(&upstream).start();
+
     let mut client = proxy.connect();
     client.send(
         &Req::pay("k1")
@@ -162,6 +169,7 @@ fn shutdown_does_not_wait_for_lingering_upload() {
     client
         .response()
         .assert_problem(413, "request-too-large", "not-executed");
+
     let sending = in_background(move || {
         while client.send(b"x") {
             std::thread::sleep(Duration::from_millis(100));

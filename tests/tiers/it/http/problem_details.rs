@@ -190,8 +190,10 @@ fn key_reuse_warns_that_the_first_request_may_have_run() {
 fn a_space_in_a_key_is_reported_as_a_space() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
+
     let response = proxy.send(&Req::post("/pay").auth("a").header("Idempotency-Key", "a b"));
     response.assert_problem(400, "key-invalid", "not-executed");
+
     let explain = run_cli_in(
         proxy.config.dir(),
         &["explain", "POST", "/pay", "-H", "Idempotency-Key: a b"],
@@ -246,6 +248,7 @@ fn keys_credentials_and_bodies_are_never_logged() {
         .set("log", "level = \"trace\"")
         .store("file:records.db")
         .start();
+
     let request = |path: &str, key: &str| {
         Req::post(path)
             .auth("canary-credential")
@@ -254,6 +257,7 @@ fn keys_credentials_and_bodies_are_never_logged() {
             .key(key)
             .body("canary-body")
     };
+
     for (path, key) in [
         ("/pay", "canary-key"),
         ("/lost", "canary-lost"),
@@ -263,6 +267,7 @@ fn keys_credentials_and_bodies_are_never_logged() {
         proxy.send(&request(path, key));
         proxy.send(&request(path, key).body("canary-other"));
     }
+
     proxy.send(&request("/pay", "canary-key").header("Connection", "Idempotency-Key"));
     proxy.send(&request("/pay", "canary-key").header("X-API-Key", "canary-second"));
     proxy
@@ -278,6 +283,7 @@ fn keys_credentials_and_bodies_are_never_logged() {
     for line in log.lines() {
         assert!(!line.contains("canary"), "{line}");
     }
+
     // All output is JSON lines on stderr.
     for line in log.lines().filter(|line| !line.is_empty()) {
         assert!(

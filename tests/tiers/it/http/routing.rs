@@ -19,11 +19,13 @@ fn most_specific_route_matches() {
         .route("name = \"tenant\"\npath = \"/t\"\nhost = \"*.example.com\"\nmode = \"enforce\"")
         .route("name = \"exact\"\npath = \"/t\"\nhost = \"api.example.org\"\nmode = \"enforce\"")
         .start();
+
     let status = |request: &Req| {
         proxy.send(request);
         proxy.send(request).idempotency_status().to_owned()
     };
     let post = |path: &str, key: &str| Req::post(path).auth("a").key(key);
+
     assert_eq!(status(&post("/files/a/b", "1")), "replayed");
     assert_eq!(
         status(&post("/files/public/b", "2")),
@@ -34,6 +36,7 @@ fn most_specific_route_matches() {
     assert_eq!(status(&post("/accounts/7/8/transfers", "4")), "");
     assert_eq!(status(&post("/accounts//transfers", "5")), "");
     assert_eq!(status(&post("/t", "6")), "");
+
     assert_eq!(status(&post("/t", "7").host("a.example.com")), "replayed");
     assert_eq!(
         status(&post("/t", "8").host("A.EXAMPLE.COM:8080")),
@@ -54,9 +57,11 @@ fn unlisted_method_does_not_match() {
         .defaults("methods = [\"POST\", \"PATCH\"]")
         .route("name = \"put\"\npath = \"/x\"\nmethods = [\"PUT\"]\nkey = { required = true }")
         .start();
+
     proxy
         .send(&Req::new("PUT", "/x").auth("a").body("x"))
         .assert_problem(400, "key-missing", "not-executed");
+
     // Other methods fall back to `[defaults]`.
     proxy.send(&Req::post("/x").auth("a")).assert_unmarked(201);
     proxy
@@ -89,6 +94,7 @@ fn route_overrides_individual_defaults() {
         .defaults("key = { header = \"X-Key\", max_length = 4 }")
         .route("name = \"r\"\npath = \"/r\"\nkey = { required = true }")
         .start();
+
     proxy
         .send(&Req::post("/r").auth("a").key("k1"))
         .assert_problem(400, "key-missing", "not-executed");
@@ -107,6 +113,7 @@ fn keys_are_shared_across_routes() {
         .route("name = \"a\"\npath = \"/a\"")
         .route("name = \"b\"\npath = \"/b\"")
         .start();
+
     proxy
         .send(&Req::post("/a").auth("a").key("k1"))
         .assert_executed(201);
@@ -135,9 +142,11 @@ fn parameter_with_a_suffix_selects_its_route_and_fills_a_probe() {
              probe.path = '/issues/{id}/changes/{key}'",
         )
         .start();
+
     proxy
         .send(&Req::post("/issues/42"))
         .assert_problem(400, "key-missing", "not-executed");
+
     let request = Req::post("/issues/42.json").auth("a").key("k");
     proxy
         .send(&request)

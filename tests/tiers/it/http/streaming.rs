@@ -24,6 +24,7 @@ fn events_are_forwarded_as_they_arrive() {
         exchange.last_chunk(&[]);
     }));
     let proxy = Proxy::builder(&upstream).start();
+
     for request in [Req::get("/events"), Req::post("/events"), Req::pay("k1")] {
         let mut client = request.begin(proxy.address());
         for index in 0..3 {
@@ -50,6 +51,7 @@ fn unprotected_upload_is_streamed() {
         exchange.respond(200, &[], b"early");
     }));
     let proxy = Proxy::builder(&upstream).start();
+
     let mut client = proxy.send_raw(
         "PUT /up HTTP/1.1\r\nHost: api.test\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nfirst\r\n",
     );
@@ -158,9 +160,11 @@ fn a_tunnel_outlives_the_idle_and_response_timeouts() {
         .set("server", "idle_timeout = \"1s\"")
         .set("upstream", "response_timeout = \"1s\"")
         .start();
+
     let mut client = websocket().begin(proxy.address());
     client.next_head().unwrap();
     assert!(client.is_silent_for(Duration::from_millis(1500)));
+
     client.send(b"still here");
     assert_eq!(client.read_exactly(10), b"still here");
 }
@@ -188,6 +192,7 @@ fn unexpected_101_is_502() {
         exchange.read_to_end();
     }));
     let proxy = Proxy::builder(&upstream).start();
+
     assert_eq!(proxy.send(&websocket()).status, 502);
     upstream.set_script(Script::on_request(|exchange| {
         exchange.send(SWITCHING);
@@ -207,6 +212,7 @@ fn upgrade_is_removed_from_protected_request() {
     let request = Req::pay("k1")
         .header("Connection", "Upgrade")
         .header("Upgrade", "websocket");
+
     proxy.send(&request).assert_executed(201);
     let received = upstream.last_request();
     assert!(received.headers("upgrade").is_empty());
@@ -217,6 +223,7 @@ fn upgrade_is_removed_from_protected_request() {
             .to_ascii_lowercase()
             .contains("upgrade")
     );
+
     // `Upgrade: h2c` is removed from unprotected requests too.
     let request = Req::get("/")
         .header("Connection", "Upgrade, HTTP2-Settings")
@@ -240,6 +247,7 @@ fn response_trailers_are_forwarded_if_client_accepts_them() {
         exchange.last_chunk(&[("grpc-status", "0"), ("grpc-message", "fine")]);
     }));
     let proxy = Proxy::builder(&upstream).start();
+
     let mut h2 = H2Client::connect(proxy.address());
     let call = H2Client::request("POST", "/svc/Method")
         .header("content-type", "application/grpc")
@@ -249,17 +257,20 @@ fn response_trailers_are_forwarded_if_client_accepts_them() {
     assert_eq!(response.trailers.get("grpc-status").unwrap(), "0");
     assert_eq!(response.trailers.get("grpc-message").unwrap(), "fine");
     assert_eq!(upstream.last_request().headers("te"), ["trailers"]);
+
     let response = proxy.send(
         &Req::get("/")
             .header("TE", "trailers")
             .header("Connection", "TE"),
     );
     assert_eq!(trailer(&response, "grpc-status"), ["0"]);
+
     let response = proxy.send(&Req::get("/"));
     assert_eq!(
         (pairs(&response.trailers), response.complete),
         (vec![], true)
     );
+
     let response = h2.send(H2Client::request("GET", "/"), b"");
     assert_eq!((response.body.len(), response.trailers.len()), (7, 0));
 }
@@ -270,11 +281,13 @@ fn unprotected_request_trailers_are_forwarded() {
         exchange.respond(200, &[], b"")
     }));
     let proxy = Proxy::builder(&upstream).start();
+
     let mut client = proxy.send_raw(
         "PUT / HTTP/1.1\r\nHost: api.test\r\nTrailer: X-Sum\r\nTransfer-Encoding: chunked\r\n\r\n\
          5\r\nhello\r\n0\r\nX-Sum: 5\r\n\r\n",
     );
     assert_eq!(client.response().status, 200);
+
     let received = upstream.last_request();
     assert_eq!(received.body.bytes, b"hello");
     let trailers: Vec<(String, &str)> = pairs(&received.body.trailers)
@@ -292,13 +305,16 @@ fn truncated_unprotected_response_stays_truncated() {
         exchange.close();
     }));
     let proxy = Proxy::builder(&upstream).start();
+
     let response = proxy.send(&Req::get("/"));
     assert_eq!((response.status, response.complete), (200, false));
+
     let mut h2 = H2Client::connect(proxy.address());
     assert!(
         h2.try_send(H2Client::request("GET", "/"), b"").is_err(),
         "the stream is reset"
     );
+
     upstream.set_script(Script::on_request(|exchange| {
         exchange.send(b"HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nhalf");
         exchange.reset();
@@ -322,6 +338,7 @@ fn http_1_0_response_is_chunked_so_truncation_is_visible() {
     }));
     let proxy = Proxy::builder(&upstream).start();
     let protected = |path: &str| Req::post(path).auth("a").key(path);
+
     for request in [Req::get, Req::post, protected] {
         for (path, complete) in [("/cut", false), ("/whole", true)] {
             let mut client = request(path).begin(proxy.address());
@@ -354,16 +371,19 @@ fn unix_sockets_on_both_sides() {
             &format!("listen = {:?}", format!("unix:{}", listen.display())),
         )
         .start();
+
     assert_eq!(proxy.address(), &Address::Unix(listen.clone()));
     proxy.send(&Req::pay("k1")).assert_executed(201);
     proxy.send(&Req::pay("k1")).assert_replayed(201);
     assert_eq!(upstream.executions("k1"), 1);
+
     // A stale socket file is replaced, but one that is in use is not.
     let config = proxy.config.clone();
     let mut proxy = proxy;
     proxy.kill_9();
     let proxy = config.start();
     proxy.send(&Req::get("/")).assert_unmarked(201);
+
     let (code, log) = config.start_expecting_exit();
     assert_eq!(code, 71, "{log}");
     proxy.send(&Req::get("/")).assert_unmarked(201);

@@ -22,6 +22,7 @@ fn http_1_and_h2_are_served_and_forwarded_as_https() {
         .set("upstream", "forwarded = \"both\"")
         .start();
     let client = TlsClient::trusting(&ca);
+
     for (index, alpn) in [&[][..], &["http/1.1"][..], &["unheard-of", "http/1.1"][..]]
         .iter()
         .enumerate()
@@ -34,6 +35,7 @@ fn http_1_and_h2_are_served_and_forwarded_as_https() {
         connection
             .expect_usable(&Req::pay(&key))
             .assert_replayed(201);
+
         let received = upstream.last_request();
         assert_eq!(received.header("x-forwarded-proto"), Some("https"));
         assert!(
@@ -44,17 +46,20 @@ fn http_1_and_h2_are_served_and_forwarded_as_https() {
             "{received:?}"
         );
     }
+
     let mut h2 = H2Client::connect_tls(proxy.address(), &client);
     let replay = h2.send(H2Client::pay("k0"), br#"{"amount":1}"#);
     assert_eq!(
         (replay.status.as_u16(), replay.header("idempotency-status")),
         (201, Some("replayed"))
     );
+
     let first = h2.send(H2Client::pay("k9"), b"{}");
     assert_eq!(
         (first.status.as_u16(), first.header("idempotency-status")),
         (201, Some("executed"))
     );
+
     let received = upstream.last_request();
     assert_eq!(
         (
@@ -63,6 +68,7 @@ fn http_1_and_h2_are_served_and_forwarded_as_https() {
         ),
         (Some("https"), Some(HOST))
     );
+
     // The default port does not affect the fingerprint.
     let with_port = Req::pay("k1").host(&format!("{HOST}:443"));
     client
@@ -76,6 +82,7 @@ fn tls_1_2_and_1_3_work_and_unknown_alpn_is_rejected() {
     let ca = TestCa::new();
     let upstream = Upstream::payments();
     let proxy = tls_proxy(&ca, &upstream, "").start();
+
     for version in [&rustls::version::TLS12, &rustls::version::TLS13] {
         let client = TlsClient::with_version(&ca, version);
         client
@@ -86,6 +93,7 @@ fn tls_1_2_and_1_3_work_and_unknown_alpn_is_rejected() {
             .send(proxy.address(), &Req::get("/"))
             .assert_unmarked(201);
     }
+
     assert!(
         !TlsClient::trusting(&ca)
             .alpn(&["smtp"])
@@ -104,6 +112,7 @@ fn stalled_handshakes_and_plaintext_do_not_block_other_clients() {
     let proxy = tls_proxy(&ca, &upstream, "")
         .set("server", "header_timeout = \"60s\"")
         .start();
+
     let mut silent: Vec<Client> = (0..50).map(|_| proxy.connect()).collect();
     for peer in silent.iter_mut().skip(25) {
         peer.send(b"\x16\x03\x01");
@@ -111,6 +120,7 @@ fn stalled_handshakes_and_plaintext_do_not_block_other_clients() {
     TlsClient::trusting(&ca)
         .send(proxy.address(), &Req::pay("k1"))
         .assert_executed(201);
+
     let mut plain = proxy.send_raw(Req::pay("k2").bytes());
     let response = plain.response();
     assert_eq!(response.status, 400);
@@ -119,6 +129,7 @@ fn stalled_handshakes_and_plaintext_do_not_block_other_clients() {
         "{response:?}"
     );
     plain.expect_closed();
+
     proxy.send_raw(b"\x16\x03\x01\x00\x05hello").read_to_end();
     TlsClient::trusting(&ca)
         .send(proxy.address(), &Req::pay("k1"))
@@ -152,6 +163,7 @@ fn disconnect_is_detected_and_half_close_gets_a_response() {
     }));
     let proxy = tls_proxy(&ca, &upstream, "").start();
     let client = TlsClient::trusting(&ca);
+
     let mut disconnecting = client.connect(proxy.address());
     disconnecting.send(&Req::get("/hangs").bytes());
     upstream.wait_requests(1);
@@ -159,6 +171,7 @@ fn disconnect_is_detected_and_half_close_gets_a_response() {
     drop(disconnecting);
     // The disconnect cancels the unprotected request.
     upstream.wait_closed(0);
+
     let mut with_notify = client.connect(proxy.address());
     with_notify.send(&Req::get("/").bytes());
     with_notify.close_notify();
@@ -177,10 +190,12 @@ fn reload_enables_tls_for_new_connections() {
     let upstream = Upstream::payments();
     let tls = tls_proxy(&ca, &upstream, "");
     let proxy = tls.clone().set("server", "tls = {}").start();
+
     let mut connection = proxy.connect();
     connection
         .expect_usable(&Req::pay("k1"))
         .assert_executed(201);
+
     let client = TlsClient::trusting(&ca);
     std::fs::write(proxy.config.file(), tls.toml()).unwrap();
     proxy.sighup();
@@ -218,6 +233,7 @@ fn client_auth_modes() {
         // `known` appears twice to cover a reconnect.
         [&without, &known, &known, &unknown, &expired].map(served)
     };
+
     assert_eq!(served(""), [true, true, true, true, true]);
     assert_eq!(
         served(", client_ca = \"ca.crt\", client_auth = \"optional\""),
@@ -248,6 +264,7 @@ fn client_certificate_identifies_caller_across_renewals() {
         });
         TlsClient::with_client_cert(&ca, &ca, file)
     };
+
     let upstream = Upstream::payments();
     let tls = ", client_ca = \"ca.crt\", client_auth = \"optional\"";
     let proxy = tls_proxy(&ca, &upstream, tls)
@@ -255,6 +272,7 @@ fn client_certificate_identifies_caller_across_renewals() {
         .start();
     let request = Req::post("/pay").key("k1");
     let summary = |client: &TlsClient| client.send(proxy.address(), &request).summary();
+
     let expected = |status: u16, problem_type: &str, idempotency_status: &str| {
         (
             status,
@@ -263,6 +281,7 @@ fn client_certificate_identifies_caller_across_renewals() {
         )
     };
     let (executed, replayed) = (expected(201, "", "executed"), expected(201, "", "replayed"));
+
     // A URI SAN selects the record, whatever the subject is.
     assert_eq!(
         summary(&issue("a", Some("spiffe://test/a"), "old")),
@@ -276,11 +295,13 @@ fn client_certificate_identifies_caller_across_renewals() {
         summary(&issue("b", Some("spiffe://test/b"), "old")),
         executed
     );
+
     // Without a URI SAN, the subject is used. A subject that resembles a URI is still a different
     // caller.
     assert_eq!(summary(&issue("c", None, "spiffe://test/a")), executed);
     assert_eq!(summary(&issue("c2", None, "spiffe://test/a")), replayed);
     assert_eq!(summary(&issue("d", None, "d")), executed);
+
     // Also over HTTP/2.
     let mut h2 = H2Client::connect_tls(proxy.address(), &issue("d2", None, "d"));
     let same = H2Client::request("POST", "/pay")
@@ -288,6 +309,7 @@ fn client_certificate_identifies_caller_across_renewals() {
         .header("idempotency-key", "\"k1\"");
     let replay = h2.send(same, br#"{"amount":1}"#);
     assert_eq!(replay.header("idempotency-status"), Some("replayed"));
+
     // The CLI derives the same record IDs from a certificate file.
     let record_id_for = |file: &str| {
         let (config, cert) = (proxy.config.file(), ca.path(&format!("{file}.crt")));
@@ -340,8 +362,10 @@ fn client_certificate_identifies_caller_across_renewals() {
     };
     assert_eq!(record_id_for("a"), record_id_for("a2"));
     assert_eq!(record_id_for("c"), record_id_for("c2"));
+
     let distinct: std::collections::BTreeSet<_> = ["a", "b", "c", "d"].map(record_id_for).into();
     assert_eq!(distinct.len(), 4);
+
     // A private key is rejected as `--client-cert`.
     let (config, key) = (proxy.config.file(), ca.path("a.key"));
     let explain = [
@@ -358,6 +382,7 @@ fn client_certificate_identifies_caller_across_renewals() {
         output.code == 1 && output.stderr.contains("no PEM certificate found"),
         "{output:?}"
     );
+
     // So is a PEM block with invalid contents.
     let junk = ca.path("junk.crt");
     std::fs::write(
@@ -373,11 +398,13 @@ fn client_certificate_identifies_caller_across_renewals() {
                 .contains("junk.crt: the PEM data is not a valid X.509 certificate"),
         "{output:?}"
     );
+
     assert!(
         run_cli(&explain)
             .stdout
             .contains("rejected: 400 caller-unknown")
     );
+
     // A `Client-Cert` header cannot replace a certificate.
     let without = TlsClient::trusting(&ca);
     let spoofed = Req::pay("k1").header("Client-Cert", "spiffe://test/a");
@@ -406,11 +433,13 @@ fn pending_handshakes_count_toward_connection_limit() {
         .set("server", "max_connections = 2")
         .start();
     let silent = [proxy.connect(), proxy.connect()];
+
     let mut third = proxy.send_raw(Req::get("/").bytes());
     assert!(
         third.is_silent_for(Duration::from_millis(200)),
         "the third connection should not be accepted yet"
     );
+
     drop(silent);
     assert_eq!(third.response().status, 400);
 }
@@ -422,12 +451,14 @@ fn shutdown_does_not_wait_for_handshakes() {
     let mut proxy = tls_proxy(&ca, &upstream, "")
         .set("server", "header_timeout = \"60s\"")
         .start();
+
     let _silent = proxy.connect();
     let _begun = proxy.send_raw(b"\x16\x03\x01");
     let mut connection = TlsClient::trusting(&ca).connect(proxy.address());
     connection
         .expect_usable(&Req::pay("k1"))
         .assert_executed(201);
+
     proxy.sigterm();
     assert_eq!(proxy.wait_exit(DEADLINE), 0);
     connection.expect_closed();
@@ -442,6 +473,7 @@ fn check_reports_mismatched_key_and_expired_certificate() {
         builder.write();
         run_cli(&["check", builder.file().to_str().unwrap()])
     };
+
     assert_eq!(check().code, 0);
     ca.issue("other", HOST);
     std::fs::copy(ca.path("other.key"), builder.dir().join("tls.key")).unwrap();
@@ -454,6 +486,7 @@ fn check_reports_mismatched_key_and_expired_certificate() {
             && output.stderr.contains("tls.key"),
         "{output:?}"
     );
+
     ca.issue_with("expired", HOST, |params| {
         params.not_before = date_time_ymd(2020, 1, 1);
         params.not_after = date_time_ymd(2021, 1, 1);
@@ -490,6 +523,7 @@ fn check_and_doctor_warn_about_expiring_certificate() {
     let ca = TestCa::new();
     let upstream = Upstream::payments();
     let builder = tls_proxy(&ca, &upstream, "");
+
     builder.write();
     let file = builder.file();
     let file = file.to_str().unwrap();
@@ -512,6 +546,7 @@ fn check_and_doctor_warn_about_expiring_certificate() {
             message.is_some(),
             "{output:?}"
         );
+
         let doctor = run_cli(&["doctor", "--config", file]);
         assert_eq!(doctor.code, code, "{doctor:?}");
         let line = doctor
@@ -526,6 +561,7 @@ fn check_and_doctor_warn_about_expiring_certificate() {
         );
         assert_eq!(line.starts_with("warn"), message.is_some(), "{line}");
     }
+
     for (from, to, check_message, message) in [
         (
             2020,
@@ -546,8 +582,10 @@ fn check_and_doctor_warn_about_expiring_certificate() {
         });
         install_cert(&ca, "next", &builder);
         assert!(run_cli(&["check", file]).stderr.contains(check_message));
+
         let doctor = run_cli(&["doctor", "--config", file]);
         assert_eq!(doctor.code, 1, "{doctor:?}");
+
         assert!(
             doctor
                 .stdout
@@ -589,15 +627,19 @@ fn expiry_metric_tracks_renewals_and_reloads() {
     }
     let plain = builder.toml();
     let proxy = builder.start();
+
     assert_eq!(expiry_times(&proxy), [("server.tls".to_owned(), listener)]);
+
     // Renew the certificate.
     let renewed = issue_with_validity(&ca, "second", 1, 300);
     install_cert(&ca, "second", &proxy.config);
     proxy.wait_event("listener certificate reloaded");
     assert_eq!(expiry_times(&proxy), [("server.tls".to_owned(), renewed)]);
+
     // Add a client certificate for the upstream.
     let url = format!("url = \"{}\"", upstream.url());
     assert!(plain.contains(&url), "{plain}");
+
     let https = url.replace("http://", "https://");
     let tls = "tls = { ca = \"ca.crt\", cert = \"client.crt\", key = \"client.key\" }";
     std::fs::write(
@@ -614,6 +656,7 @@ fn expiry_metric_tracks_renewals_and_reloads() {
             ("upstream.tls".to_owned(), client)
         ]
     );
+
     std::fs::write(
         proxy.config.file(),
         plain

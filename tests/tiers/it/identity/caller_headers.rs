@@ -12,9 +12,11 @@ use crate::support::{
 fn problem_has_the_id_of_the_existing_record() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
+
     proxy
         .send(&Req::pay("k1").header("X-Tenant-Id", "A"))
         .assert_executed(201);
+
     let other = Req::pay("k1").header("X-Tenant-Id", "B");
     let problem = proxy
         .send(&other)
@@ -38,6 +40,7 @@ fn common_headers_are_compared() {
         .route("name = \"all\"\npath = \"/all\"\nscope = []")
         .route("name = \"app\"\npath = \"/app\"\nscope = [\"header:X-App\"]")
         .start();
+
     assert_compared(&proxy, &Req::pay("k1"), "Stripe-Account");
     assert_compared(&proxy, &Req::pay("k2"), "X_API_Key");
     assert_compared(&proxy, &Req::post("/pay").key("k3"), "Private-Token");
@@ -47,6 +50,7 @@ fn common_headers_are_compared() {
         &Req::post("/app").key("k5").header("X-App", "a"),
         "Authorization",
     );
+
     let hidden = Req::pay("k6")
         .header("Stripe-Account", "A")
         .header("Connection", "Stripe-Account");
@@ -95,6 +99,7 @@ fn retry_with_a_missing_or_new_signature_gets_no_replay() {
     let proxy = Proxy::builder(&upstream)
         .route("name = 'hook'\npath = '/hook'\nscope = []")
         .start();
+
     for name in ["X-Signature", "X-Hub-Signature-256", "API-Sign", "X-WSSE"] {
         assert_compared(
             &proxy,
@@ -103,6 +108,7 @@ fn retry_with_a_missing_or_new_signature_gets_no_replay() {
         );
         assert_eq!(upstream.executions(name), 1);
     }
+
     // `scope = []` ignores credentials, so that a webhook can be signed anew for each delivery.
     for (signature, status) in [("one", "executed"), ("two", "replayed")] {
         proxy
@@ -122,6 +128,7 @@ fn order_and_per_request_headers_are_ignored() {
     let proxy = Proxy::builder(&upstream)
         .defaults("key = { header = \"X-Client-Token\" }")
         .start();
+
     let attempt = |value: &str| {
         let names = [
             "X-Client-Token",
@@ -135,6 +142,7 @@ fn order_and_per_request_headers_are_ignored() {
                 request.header(name, value)
             })
     };
+
     proxy
         .send(&attempt("k").header("X-Org", "o").header("X-Team", "t"))
         .assert_executed(201);
@@ -151,6 +159,7 @@ fn settings_override_the_rule() {
         .defaults("scope = [\"header:Authorization\", \"header:Stripe-Account\"]")
         .defaults("caller_headers = { include = [\"X-Ledger\"], exclude = [\"X-Session-Id\"] }")
         .start();
+
     assert_compared(&proxy, &Req::pay("k1"), "X-Ledger");
     for (key, name, second) in [
         ("k2", "X-Session-Id", "replayed"),
@@ -175,11 +184,13 @@ fn other_tenant_cannot_wait_for_the_response() {
     let proxy = Proxy::builder(&upstream)
         .defaults("in_flight = \"wait\"")
         .start();
+
     let mut first = Req::pay("k1").begin(proxy.address());
     upstream.wait_requests(1);
     proxy
         .send(&Req::pay("k1").header("Stripe-Account", "B"))
         .assert_problem(409, "caller-changed", "mismatch");
+
     latch.open();
     first.response().assert_executed(201);
     assert_eq!(upstream.executions_total(), 1);
@@ -197,6 +208,7 @@ fn probe_asks_about_the_same_tenant() {
     }));
     let proxy = with_probe(Proxy::builder(&upstream), "0s").start();
     let request = Req::pay("k1").header("Stripe-Account", "A");
+
     proxy
         .send(&request)
         .assert_problem(502, "outcome-unknown", "unknown");

@@ -49,6 +49,7 @@ fn jwt_without_string_subject_names_its_user() {
         r#"{"user_id":1,"tenant_id":USER,"exp":ATTEMPT}"#,
         r#"{"iss":"USER","exp":ATTEMPT}"#,
     ];
+
     assert_stable_caller(DEFAULT, &claims, |request, claims| {
         request.auth(&jwt(claims, "c2ln"))
     });
@@ -106,6 +107,7 @@ fn signed_request_names_its_signer() {
         r#"Signature keyId="https://a.test/USER",algorithm="hs2019",signature="ATTEMPT""#,
         "EG1-HMAC-SHA256 client_token=c;access_token=USER;nonce=ATTEMPT;signature=ATTEMPT",
     ];
+
     assert_stable_caller(DEFAULT, &credentials, |request, value| {
         request.header("Authorization", value)
     });
@@ -114,6 +116,7 @@ fn signed_request_names_its_signer() {
 #[test]
 fn message_signature_names_its_key() {
     let input = r#"sig=("@method" "@path");created=ATTEMPT;keyid="USER""#;
+
     for settings in ["anonymous = \"share\"", "scope = [\"header:Signature\"]"] {
         assert_stable_caller(settings, &[input], |request, value| {
             request
@@ -121,6 +124,7 @@ fn message_signature_names_its_key() {
                 .header("Signature", "sig=:c2ln:")
         });
     }
+
     let draft = r#"keyId="USER",signature="ATTEMPT""#;
     assert_stable_caller(DEFAULT, &[draft], |request, value| {
         request.header("Signature", value)
@@ -136,6 +140,7 @@ fn global_key_belongs_to_its_first_credential() {
         .defaults(scope)
         .defaults("anonymous = \"share\"")
         .start();
+
     proxy.send(&Req::pay("k1")).assert_executed(201);
     let anonymous = Req::post("/pay").key("k1");
     for other in [
@@ -147,6 +152,7 @@ fn global_key_belongs_to_its_first_credential() {
             .send(&other)
             .assert_problem(409, "caller-changed", "mismatch");
     }
+
     proxy.send(&Req::pay("k1")).assert_replayed(201);
     assert_eq!(upstream.executions_total(), 1);
     let shown = show_record(&proxy, &[]);
@@ -176,6 +182,7 @@ fn negotiate_callers_share_their_keys() {
                 .header("Authorization", credential),
         )
     };
+
     send("k1", "Negotiate YIIA").assert_executed(201);
     for credential in ["Negotiate YIIB", "negotiate  YIIC==", "Kerberos YIID"] {
         send("k1", credential).assert_problem(409, "caller-changed", "mismatch");
@@ -195,17 +202,20 @@ fn negotiate_callers_share_their_keys() {
 #[test]
 fn first_ntlm_request_is_logged() {
     let upstream = Upstream::payments();
+
     for (request, scheme) in [
         (Req::new("GET", "/"), "ntlm"),
         (Req::post("/pay").key("k1"), "Negotiate"),
     ] {
         let mut proxy = Proxy::builder(&upstream).start();
         let request = request.header("Authorization", &format!("{scheme} TlRMTVNTUAABAAAA"));
+
         assert_eq!(
             [proxy.send(&request).status, proxy.send(&request).status],
             [201; 2]
         );
         proxy.wait_log_text("NTLM, which cannot work through oncegate");
+
         proxy.sigterm();
         proxy.wait_exit(DEADLINE);
         assert_eq!((proxy.log_count("NTLM"), proxy.log_count("TlRM")), (1, 0));

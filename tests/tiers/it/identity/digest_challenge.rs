@@ -65,6 +65,7 @@ fn shared_anonymous_caller_obtains_the_challenge() {
 fn rejected_anonymous_request_causes_no_upstream_request() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
+
     // curl starts Digest authentication with a `Content-Type` and an empty body.
     for request in [
         anonymous(),

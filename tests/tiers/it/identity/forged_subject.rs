@@ -82,6 +82,7 @@ fn verified_jwt_refuses_the_forgery() {
 #[test]
 fn forward_auth_refuses_the_forgery() {
     let lookup = "forward_auth = { request = 'GET /me', identity = 'header:X-User' }";
+
     expect_paid(
         attack(
             |builder| {

@@ -70,9 +70,11 @@ fn tenant_and_second_credential_are_compared() {
     let proxy = forward_auth_proxy(&upstream, JSON_ID)
         .set("server", "trusted_proxies = ['127.0.0.0/8']")
         .start();
+
     assert_compared(&proxy, &Req::pay("k1").auth("alice"), "Stripe-Account");
     assert_compared(&proxy, &Req::pay("k2").auth("alice"), "Private-Token");
     assert_compared(&proxy, &Req::pay("k3").auth("alice"), "X-Forwarded-Host");
+
     let repeated = Req::pay("k4")
         .auth("alice")
         .header("Authorization", "Bearer bob");
@@ -87,6 +89,7 @@ fn cache_is_used_only_for_an_identical_lookup() {
     let upstream = Upstream::start(api_with_users());
     let proxy = forward_auth_proxy(&upstream, &format!("{JSON_ID}, cache_ttl = \"5m\"")).start();
     let base = || Req::post("/pay").auth("alice");
+
     let requests = [
         base(),
         base().auth("alice2"),
@@ -330,6 +333,7 @@ fn commands_take_the_identity_as_an_argument() {
 #[test]
 fn conflicting_settings_are_reported() {
     let upstream = Upstream::payments();
+
     for (lines, message) in [
         (
             "forward_auth = { request = \"\" }",

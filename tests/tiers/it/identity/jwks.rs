@@ -64,34 +64,41 @@ fn unavailable_jwks_at_startup_is_503_until_fetched() {
         .skip_ready_wait()
         .start();
     proxy.wait_log_text("cannot load the JWKS");
+
     let ready = proxy.admin_get("/readyz");
     assert_eq!(
         (ready.status, &ready.json()["reasons"]),
         (503, &json!(["jwt: no signing keys available"]))
     );
     assert_identity_unavailable(&pay_as_alice(&proxy, &signer));
+
     // Without keys no token can be verified, so this is 503 instead of 401.
     assert_identity_unavailable(&proxy.send(&Req::pay("k1").auth("nonsense")));
+
     // A missing token is 401 with or without keys.
     proxy
         .send(&Req::post("/pay").key("k1"))
         .assert_problem(401, "caller-unknown", "not-executed");
+
     // Requests that need no token are unaffected.
     assert_eq!(proxy.send(&Req::get("/pay")).status, 201);
     proxy
         .send(&Req::post("/open").key("k1").auth("a"))
         .assert_executed(201);
     assert_eq!(upstream.requests().len(), 2);
+
     idp.restart();
     idp.set_script(serve_jwks(jwks(&[&signer])));
     proxy.wait_ready();
     pay_as_alice(&proxy, &signer).assert_executed(201);
+
     let fetch = idp.last_request();
     assert_eq!(
         (fetch.method.as_str(), fetch.target.as_str()),
         ("GET", "/keys")
     );
     assert!(fetch.header("authorization").is_none() && fetch.header("host").is_some());
+
     // Cached keys keep working during an outage.
     idp.stop();
     pay_as_alice(&proxy, &signer).assert_replayed(201);
@@ -103,13 +110,16 @@ fn key_rotation_fetches_new_keys_and_drops_removed_ones() {
     let (old, new) = (Signer::es256("old"), Signer::ed25519("new"));
     idp.set_script(serve_jwks(jwks(&[&old])));
     let proxy = proxy_builder(&upstream, &idp.url()).start();
+
     pay_as_alice(&proxy, &old).assert_executed(201);
     idp.set_script(serve_jwks(jwks(&[&old, &new])));
     pay_as_alice(&proxy, &new).assert_replayed(201);
     pay_as_alice(&proxy, &old).assert_replayed(201);
     assert_eq!(idp.requests().len(), 2);
+
     idp.set_script(serve_jwks(jwks(&[&new])));
     pay_as_alice(&proxy, &old).assert_replayed(201);
+
     proxy.sighup();
     proxy.wait_until("the old key is rejected", || {
         pay_as_alice(&proxy, &old).status == 401
@@ -127,6 +137,7 @@ fn unknown_key_ids_trigger_a_single_fetch() {
     idp.set_script(serve_jwks(jwks(&[&signer])));
     let proxy = proxy_builder(&upstream, &idp.url()).start();
     let keys = jwks(&[&signer]);
+
     idp.set_script(Script::on_request(move |exchange| {
         script_latch.wait();
         exchange.respond(200, &[], keys.as_bytes());
@@ -163,10 +174,12 @@ fn slow_oversized_or_invalid_jwks_is_rejected() {
         .skip_ready_wait()
         .start();
     idp.wait_requests(1);
+
     assert_identity_unavailable(&pay_as_alice(&slow, &signer));
     slow.send(&Req::post("/open").key("k1").auth("a"))
         .assert_executed(201);
     slow.wait_log_text("no complete response within 5 s");
+
     latch.open();
     // An endless response body.
     idp.set_script(Script::on_request(|exchange| {
@@ -179,6 +192,7 @@ fn slow_oversized_or_invalid_jwks_is_rejected() {
     huge.wait_log_text("larger than 256 KiB");
     assert_identity_unavailable(&pay_as_alice(&huge, &signer));
     assert!(huge.peak_memory() < 100 << 20, "{}", huge.peak_memory());
+
     for (script, message) in [
         (
             Script::on_request(|exchange| exchange.respond(302, &[("Location", "/other")], b"")),
@@ -200,8 +214,10 @@ fn slow_oversized_or_invalid_jwks_is_rejected() {
             .skip_ready_wait()
             .start();
         proxy.wait_log_text(message);
+
         assert_eq!(proxy.admin_get("/readyz").status, 503, "{message}");
         assert_identity_unavailable(&pay_as_alice(&proxy, &signer));
+
         drop(proxy);
         assert!(
             idp.requests()[before..]
@@ -224,6 +240,7 @@ fn reload_with_unreachable_jwks_fails_and_keeps_old_config() {
     other.stop();
     let builder = proxy_builder(&upstream, &idp.url());
     let proxy = builder.start();
+
     pay_as_alice(&proxy, &signer).assert_executed(201);
     let moved = builder
         .clone()
@@ -240,12 +257,14 @@ fn reload_with_unreachable_jwks_fails_and_keeps_old_config() {
         metrics.text()
     );
     pay_as_alice(&proxy, &signer).assert_replayed(201);
+
     other.restart();
     other.set_script(serve_jwks(jwks(&[&other_signer])));
     proxy.sighup();
     proxy.wait_event("reloaded");
     pay_as_alice(&proxy, &other_signer).assert_replayed(201);
     pay_as_alice(&proxy, &signer).assert_problem(401, "caller-unknown", "not-executed");
+
     // A new audience takes effect even if the JWKS is unchanged.
     moved.clone().set("jwt", "audience = [\"refunds\"]").write();
     proxy.sighup();
@@ -309,11 +328,13 @@ fn https_jwks_requires_a_trusted_certificate() {
     let dir = tempfile::tempdir().unwrap();
     let port = start_https_server(dir.path(), jwks(&[&signer]));
     let mut trusting = proxy_builder(&upstream, &format!("https://localhost:{port}"));
+
     trusting.environment.push((
         "SSL_CERT_FILE".to_owned(),
         dir.path().join("ca.crt").display().to_string(),
     ));
     pay_as_alice(&trusting.start(), &signer).assert_executed(201);
+
     let mut wrong_hostname =
         proxy_builder(&upstream, &format!("https://127.0.0.1:{port}")).skip_ready_wait();
     wrong_hostname.environment.clone_from(&trusting.environment);

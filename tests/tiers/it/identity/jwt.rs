@@ -27,11 +27,14 @@ fn refreshed_token_gets_the_replay() {
     let upstream = Upstream::payments();
     let signer = Signer::es256("k");
     let proxy = jwt_proxy(&upstream, &jwks(&[&signer])).start();
+
     let first = proxy.send(&Req::pay("k1").auth(&signer.token(&claims("alice"))));
     first.assert_executed(201);
+
     let second = proxy.send(&Req::pay("k1").auth(&signer.token(&claims("alice"))));
     second.assert_replayed(201);
     assert_eq!(first.body, second.body);
+
     proxy
         .send(
             &Req::pay("k1")
@@ -43,6 +46,7 @@ fn refreshed_token_gets_the_replay() {
         .send(&Req::pay("k1").auth(&signer.token(&claims("bob"))))
         .assert_executed(201);
     assert_eq!(upstream.executions("k1"), 2);
+
     // The token is forwarded to the upstream.
     assert!(
         upstream
@@ -83,6 +87,7 @@ fn all_supported_algorithms_verify() {
     ];
     let upstream = Upstream::payments();
     let proxy = jwt_proxy(&upstream, &jwks(&signers.each_ref())).start();
+
     for (signer, key) in signers.iter().zip(["k1", "k2", "k3", "k4", "k5"]) {
         proxy
             .send(&Req::pay(key).auth(&signer.token(&claims("alice"))))
@@ -91,6 +96,7 @@ fn all_supported_algorithms_verify() {
             .send(&Req::pay(key).auth(&signer.token(&claims("alice"))))
             .assert_replayed(201);
     }
+
     // Without a `kid`, the key is selected by type.
     let without_kid = Signer::rsa("", "PS256");
     proxy
@@ -327,6 +333,7 @@ fn invalid_tokens_are_rejected_without_side_effects() {
         jwk[member] = value;
         jwk
     };
+
     let set = json!({"keys": [
         trusted.jwk(), p384.jwk(), rsa.jwk(),
         jwk_with("enc", "use", json!("enc")), jwk_with("ops", "key_ops", json!(["sign"])),
@@ -335,11 +342,13 @@ fn invalid_tokens_are_rejected_without_side_effects() {
         {"kty": "EC", "crv": "secp256k1", "kid": "x"}, "nonsense",
     ]});
     let upstream = Upstream::payments();
+
     // An invalid token must not fall back to the shared anonymous scope.
     let proxy = jwt_proxy(&upstream, &set.to_string())
         .defaults("anonymous = \"share\"")
         .start();
     let invalid_tokens = invalid_tokens(&trusted, &p384, &rsa);
+
     for (description, token) in &invalid_tokens {
         let response = proxy.send(&Req::pay("k1").auth(token));
         assert_eq!(response.status, 401, "{description}: {response:?}");
@@ -349,6 +358,7 @@ fn invalid_tokens_are_rejected_without_side_effects() {
             "{description}: {response:?}"
         );
     }
+
     for request in [
         Req::pay("k1").without("authorization"),
         Req::post("/pay")
@@ -362,6 +372,7 @@ fn invalid_tokens_are_rejected_without_side_effects() {
             Some("Bearer realm=\"oncegate\"")
         );
     }
+
     let token = trusted.token(&claims("alice"));
     let twice = Req::pay("k1")
         .auth(&token)
@@ -369,6 +380,7 @@ fn invalid_tokens_are_rejected_without_side_effects() {
     proxy
         .send(&twice)
         .assert_problem(400, "request-invalid", "not-executed");
+
     let hidden = Req::pay("k1")
         .auth(&token)
         .header("Connection", "authorization");
@@ -376,10 +388,12 @@ fn invalid_tokens_are_rejected_without_side_effects() {
         .send(&hidden)
         .assert_problem(400, "request-invalid", "not-executed");
     assert_eq!(upstream.requests().len(), 0);
+
     // The key is still unclaimed, and invalid tokens cannot replay its response afterwards.
     proxy
         .send(&Req::pay("k1").auth(&token))
         .assert_executed(201);
+
     for (description, token) in &invalid_tokens {
         let response = proxy.send(&Req::pay("k1").auth(token));
         assert_eq!(
@@ -389,6 +403,7 @@ fn invalid_tokens_are_rejected_without_side_effects() {
         );
     }
     assert_eq!(upstream.requests().len(), 1);
+
     let log = proxy.log_text();
     assert!(!log.contains(&token) && !log.contains("alice"), "{log}");
 }
@@ -398,6 +413,7 @@ fn clock_skew_and_audience_lists_are_accepted() {
     let upstream = Upstream::payments();
     let signer = Signer::es256("k");
     let proxy = jwt_proxy(&upstream, &jwks(&[&signer])).start();
+
     for (name, value) in [
         ("exp", json!(now() - 20)),
         ("exp", json!(1e11)),
@@ -413,6 +429,7 @@ fn clock_skew_and_audience_lists_are_accepted() {
         ))));
         assert_eq!(response.status, 201, "{name} {value}: {response:?}");
     }
+
     let lower = format!("bearer  {}", signer.token(&claims("alice")));
     proxy
         .send(&Req::post("/pay").key("k2").header("Authorization", &lower))
@@ -428,6 +445,7 @@ fn token_issuer_separates_callers_if_none_is_configured() {
         .set("jwt", "issuer = \"\"")
         .set("jwt", "audience = []")
         .start();
+
     for issuer in [json!("x"), json!("y"), Value::Null] {
         let token = || signer.token(&claims_with("alice", "iss", issuer.clone()));
         proxy
@@ -453,6 +471,7 @@ fn scope_combines_claims_and_headers() {
         let request = Req::pay("k1").auth(&signer.token(&claims));
         proxy.send(&api_key.map_or(request.clone(), |value| request.header("X-API-Key", value)))
     };
+
     pay_as(json!("7"), json!("t"), None).assert_executed(201);
     pay_as(json!("7"), json!("t"), None).assert_replayed(201);
     pay_as(json!(7), json!("t"), None).assert_executed(201);
@@ -465,6 +484,7 @@ fn scope_combines_claims_and_headers() {
         "caller-unknown",
         "not-executed",
     );
+
     // The token is required even if another scope source is present.
     assert_unauthorized(&proxy.send(&Req::post("/pay").key("k1").header("X-API-Key", "a")));
     assert_eq!(upstream.executions("k1"), 4);
@@ -478,6 +498,7 @@ fn only_keyed_requests_on_jwt_routes_need_a_token() {
         .defaults("scope = [\"header:Authorization\"]")
         .route("name = \"pay\"\npath = \"/pay\"\nscope = [\"jwt:sub\"]")
         .start();
+
     proxy
         .send(&Req::post("/pay").auth("nonsense"))
         .assert_unmarked(201);
@@ -496,19 +517,24 @@ fn jwks_file_changes_are_picked_up() {
     let proxy = builder.start();
     let pay_as =
         |signer: &Signer| proxy.send(&Req::pay("k1").auth(&signer.token(&claims("alice"))));
+
     pay_as(&old).assert_executed(201);
+
     // An unknown `kid` triggers a refresh.
     write_keys(&builder, &jwks(&[&new, &old]));
     pay_as(&new).assert_replayed(201);
     pay_as(&old).assert_replayed(201);
+
     write_keys(&builder, &jwks(&[&new]));
     proxy.wait_until("the old key is rejected", || pay_as(&old).status == 401);
     pay_as(&new).assert_replayed(201);
+
     // An invalid file is logged, and the current keys stay in use.
     write_keys(&builder, "{\"keys\": [");
     proxy.wait_log_text("cannot load the JWKS");
     pay_as(&new).assert_replayed(201);
     proxy.wait_ready();
+
     write_keys(&builder, &jwks(&[&old]));
     proxy.sighup();
     proxy.wait_until("the removed key is rejected", || pay_as(&new).status == 401);
@@ -521,6 +547,7 @@ fn explain_and_keys_show_accept_jwt_callers() {
     let upstream = Upstream::payments();
     let signer = Signer::es256("k");
     let builder = jwt_proxy(&upstream, &jwks(&[&signer]));
+
     builder.write();
     let file = builder.file();
     let explain = |token: &str| {
@@ -550,27 +577,32 @@ fn explain_and_keys_show_accept_jwt_callers() {
             .trim()
             .to_owned()
     };
+
     let report = explain(&signer.token(&claims("alice")));
     assert!(
         report.contains("by jwt:sub") && report.contains("the token is verified"),
         "{report}"
     );
     assert!(!report.contains("alice"), "{report}");
+
     assert_eq!(
         record_id(&report),
         record_id(&explain(&signer.token(&claims("alice"))))
     );
+
     let expired = signer.token(&claims_with("alice", "exp", json!(1)));
     assert!(
         explain(&expired).contains("401 caller-unknown"),
         "{}",
         explain(&expired)
     );
+
     // `keys show` accepts an expired token, which may be all that an operator has.
     let proxy = builder.start();
     proxy
         .send(&Req::pay("k1").auth(&signer.token(&claims("alice"))))
         .assert_executed(201);
+
     let admin = proxy.admin_address();
     let caller = format!("Authorization: Bearer {expired}");
     let token = crate::support::proxy::ADMIN_TOKEN;
@@ -608,6 +640,7 @@ fn check_reports_unusable_jwt_config() {
     .unwrap();
     std::fs::write(path("text.json"), "keys").unwrap();
     std::fs::write(path("good.json"), jwks(&[&Signer::es256("k")])).unwrap();
+
     let check = |scope: &str, jwt: &str| {
         let text = format!(
             "[defaults]\nscope = [{scope}]\n[jwt]\n{jwt}\n[upstream]\n\
@@ -616,6 +649,7 @@ fn check_reports_unusable_jwt_config() {
         std::fs::write(path("a.toml"), text).unwrap();
         run_cli_in(dir.path(), &["check", "a.toml"])
     };
+
     for (scope, jwt, location, message) in [
         ("\"jwt:sub\"", "", "a.toml:2:10", "jwt.jwks"),
         (
@@ -675,6 +709,7 @@ fn check_reports_unusable_jwt_config() {
         );
         assert!(!output.stderr.contains("user:pass"), "{output:?}");
     }
+
     let valid = check(
         "\"jwt:sub\"",
         "jwks = \"file:good.json\"\naudience = [\"payments\"]",
@@ -683,6 +718,7 @@ fn check_reports_unusable_jwt_config() {
         valid.code == 0 && !valid.stderr.contains("warning"),
         "{valid:?}"
     );
+
     for (scope, jwt, message) in [
         ("\"jwt:sub\"", "jwks = \"file:good.json\"", "audience"),
         (

@@ -50,6 +50,7 @@ fn query_parameter_identifies_the_caller() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).defaults(SCOPE).start();
     let send = |query: &str| proxy.send(&Req::post(&format!("/pay?{query}")).key("k"));
+
     for (query, status) in [
         ("t=alice", "executed"),
         ("t=alice", "replayed"),
@@ -57,6 +58,7 @@ fn query_parameter_identifies_the_caller() {
     ] {
         send(query).assert_marked(201, status);
     }
+
     send("%74=%61lice").assert_problem(422, "key-reused", "mismatch");
     for query in ["", "t=", "T=alice"] {
         send(query).assert_problem(400, "caller-unknown", "not-executed");

@@ -50,18 +50,21 @@ fn replay_requires_2xx_from_authorization_endpoint() {
         exchange.respond(script_status.load(SeqCst), &headers, b"who are you?");
     });
     let proxy = proxy_builder(&upstream).start();
+
     proxy.send(&Req::pay("k1")).assert_executed(201);
     assert_eq!(
         auth_request_count(&upstream),
         0,
         "the first request needs no separate authorization"
     );
+
     for granted in [200, 204, 299] {
         status.store(granted, SeqCst);
         let replay = proxy.send(&Req::pay("k1"));
         replay.assert_replayed(201);
         assert_eq!(replay.text(), "{\"paid\":1}");
     }
+
     for denied in [400, 401, 403, 404, 500, 503] {
         status.store(denied, SeqCst);
         let response = proxy.send(&Req::pay("k1"));
@@ -81,6 +84,7 @@ fn replay_requires_2xx_from_authorization_endpoint() {
         );
     }
     assert_eq!(auth_request_count(&upstream), 9);
+
     // A mismatch replays nothing, so it needs no authorization.
     proxy
         .send(&Req::pay("k1").body("{}"))
@@ -125,6 +129,7 @@ fn authorization_request_carries_credentials_but_no_key_or_body() {
         .defaults("scope = [\"header:X-Session\", \"cookie:sid\"]")
         .set("server", "trusted_proxies = [\"127.0.0.0/8\"]")
         .start();
+
     let request = Req::pay("k1")
         .auth("token")
         .header("Cookie", "sid=1; theme=dark")
@@ -133,8 +138,10 @@ fn authorization_request_carries_credentials_but_no_key_or_body() {
         .header("X-Forwarded-For", "9.9.9.9")
         .header("X-HTTP-Method-Override", "DELETE")
         .header("Expect", "100-continue");
+
     proxy.send(&request).assert_executed(201);
     proxy.send(&request).assert_replayed(201);
+
     let auth_request = upstream.last_request();
     assert_eq!(
         (auth_request.method.as_str(), auth_request.target.as_str()),
@@ -144,12 +151,14 @@ fn authorization_request_carries_credentials_but_no_key_or_body() {
     assert_eq!(auth_request.headers("cookie"), ["sid=1; theme=dark"]);
     assert_eq!(auth_request.headers("x-session"), ["s"]);
     assert_eq!(auth_request.headers("host"), ["api.test"]);
+
     assert!(
         auth_request
             .header("x-forwarded-for")
             .unwrap()
             .starts_with("9.9.9.9")
     );
+
     for name in [
         "idempotency-key",
         "x-other",
@@ -178,11 +187,13 @@ fn waiting_duplicate_is_authorized_too() {
     let proxy = proxy_builder(&upstream)
         .defaults("in_flight = \"wait\"")
         .start();
+
     let mut first = Req::pay("k1").begin(proxy.address());
     upstream.wait_requests(1);
     let mut second = Req::pay("k1").begin(proxy.address());
     latch.open();
     first.response().assert_executed(201);
+
     let response = second.response();
     assert_eq!(
         (
@@ -205,7 +216,9 @@ fn failed_authorization_request_prevents_replay() {
         .defaults("max_response_body = \"1KiB\"")
         .set("upstream", "response_timeout = \"1s\"")
         .start();
+
     proxy.send(&Req::pay("k1")).assert_executed(201);
+
     let hang = Latch::new();
     let scripts: Vec<(u16, &str, Script)> = vec![
         (
@@ -252,11 +265,13 @@ fn failed_authorization_request_prevents_replay() {
             .send(&Req::pay("k1"))
             .assert_summary(status, problem_type, "not-executed");
     }
+
     hang.open();
     upstream.stop();
     proxy
         .send(&Req::pay("k1"))
         .assert_problem(502, "upstream-unreachable", "not-executed");
+
     upstream.restart();
     upstream.set_script(Script::on_request(|exchange| {
         exchange.respond(200, &[], &[b'y'; 200_000])

@@ -9,9 +9,11 @@ fn issuer_and_subject_identify_jwt_caller() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
     let token = |claims: &str| jwt(claims, "c2ln");
+
     proxy
         .send(&Req::pay("k1").auth(&token(r#"{"iss":"x","sub":"alice"}"#)))
         .assert_executed(201);
+
     // A different issuer or subject is a different caller.
     proxy
         .send(&Req::pay("k1").auth(&token(r#"{"iss":"y","sub":"alice"}"#)))
@@ -22,11 +24,13 @@ fn issuer_and_subject_identify_jwt_caller() {
     proxy
         .send(&Req::pay("k1").auth(&token(r#"{"sub":"alice"}"#)))
         .assert_executed(201);
+
     // The first caller, with a different token.
     let refreshed = token(r#"{"sub":"alice","iss":"x","exp":9}"#);
     proxy
         .send(&Req::pay("k1").auth(&refreshed))
         .assert_problem(409, "caller-changed", "mismatch");
+
     // The `Bearer` scheme is recognized case-insensitively.
     let lower = Req::pay("k1")
         .without("authorization")
@@ -34,6 +38,7 @@ fn issuer_and_subject_identify_jwt_caller() {
     proxy
         .send(&lower)
         .assert_problem(409, "caller-changed", "mismatch");
+
     // A missing issuer equals an empty one.
     let empty = token(r#"{"iss":"","sub":"alice"}"#);
     proxy
@@ -50,6 +55,7 @@ fn non_jwt_token_is_an_opaque_credential() {
     let subject = URL_SAFE_NO_PAD.encode(r#"{"sub":"alice"}"#);
     let no_subject = URL_SAFE_NO_PAD.encode(r#"{"sub":""}"#);
     let number = URL_SAFE_NO_PAD.encode(r#"{"sub":7}"#);
+
     let tokens = [
         "opaque".to_owned(),
         "opaque2".to_owned(),
@@ -61,6 +67,7 @@ fn non_jwt_token_is_an_opaque_credential() {
         format!("bm90anNvbg.{subject}.a"),
         format!("{object}.{subject}.!"),
     ];
+
     for token in &tokens {
         let response = proxy.send(&Req::pay("k1").auth(token));
         assert_eq!(
@@ -76,12 +83,14 @@ fn non_jwt_token_is_an_opaque_credential() {
 fn jwt_scope_hint_is_logged_once() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
+
     for sub in ["alice", "bob"] {
         let token = jwt(&format!(r#"{{"sub":"{sub}"}}"#), "c2ln");
         proxy
             .send(&Req::pay("k1").auth(&token))
             .assert_executed(201);
     }
+
     proxy.wait_log_text("callers are sending JWTs");
     let warnings: Vec<_> = proxy
         .log_lines()
@@ -99,6 +108,7 @@ fn jwt_scope_hint_is_logged_once() {
 fn anonymous_keyed_request_is_rejected_with_advice() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
+
     let response = proxy.send(&Req::post("/pay").key("k1"));
     response.assert_problem(400, "caller-unknown", "not-executed");
     let detail = response.json()["detail"].as_str().unwrap().to_owned();
@@ -106,11 +116,13 @@ fn anonymous_keyed_request_is_rejected_with_advice() {
         detail.contains("header:authorization, header:x-api-key"),
         "{detail}"
     );
+
     // Unprotected requests need no caller.
     proxy.send(&Req::post("/pay")).assert_unmarked(201);
     proxy
         .send(&Req::post("/pay").key("k1").header("X-API-Key", "a"))
         .assert_executed(201);
+
     let received: Vec<_> = upstream
         .requests()
         .iter()
@@ -126,6 +138,7 @@ fn anonymous_share_rejects_requests_with_cookies() {
         .defaults("anonymous = \"share\"")
         .start();
     let request = Req::post("/pay").key("k1");
+
     proxy.send(&request).assert_executed(201);
     proxy.send(&request).assert_replayed(201);
     proxy
@@ -178,6 +191,7 @@ fn duplicate_scope_source_is_rejected() {
     let proxy = Proxy::builder(&upstream)
         .defaults("scope = [\"header:Authorization\", \"header:X-API-Key\", \"cookie:sid\"]")
         .start();
+
     let twice = [
         Req::pay("k1").header("Authorization", "Bearer b"),
         Req::pay("k1").header("Authorization", "Bearer a"),
@@ -204,12 +218,14 @@ fn cookie_identifies_caller() {
         .defaults("scope = [\"cookie:sid\"]")
         .start();
     let request = |cookie: &str| Req::post("/pay").key("k1").header("Cookie", cookie);
+
     proxy
         .send(&request("sid=1; theme=dark"))
         .assert_executed(201);
     proxy
         .send(&request("theme=light; sid=1"))
         .assert_replayed(201);
+
     proxy.send(&request("sid=2")).assert_executed(201);
     proxy
         .send(&request("SID=1"))
@@ -227,6 +243,7 @@ fn cookie_identifies_caller() {
 fn all_present_scope_sources_are_combined() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
+
     proxy.send(&Req::pay("k1")).assert_executed(201);
     proxy
         .send(&Req::pay("k1").header("X-API-Key", "1"))
@@ -237,6 +254,7 @@ fn all_present_scope_sources_are_combined() {
     proxy
         .send(&Req::pay("k1").header("X-API-Key", "2"))
         .assert_replayed(201);
+
     // The same value in a different header is a different caller.
     proxy
         .send(&Req::post("/pay").key("k1").header("X-API-Key", "Bearer a"))

@@ -81,6 +81,7 @@ fn refreshed_tokens_are_reported_in_both_modes() {
 fn only_a_success_after_a_success_or_an_unknown_outcome_counts() {
     let upstream = api();
     let proxy = Proxy::builder(&upstream).start();
+
     let mut total = 0.0;
     for (tokens, counted, executions) in [
         (&["lost", "new"][..], 1.0, 2),
@@ -105,6 +106,7 @@ fn only_a_success_after_a_success_or_an_unknown_outcome_counts() {
             "{key}"
         );
     }
+
     for request in [
         pay("old", "k1"),
         pay("new", "k1").body("{}"),
@@ -130,11 +132,14 @@ fn overlapping_executions_count_once_when_both_have_ended() {
             exchange.respond(201, &[], b"");
         }));
         let proxy = Proxy::builder(&upstream).start();
+
         let mut first = pay("old", "k").begin(proxy.address());
         latch.wait_for_waiters(1);
         assert_eq!(suspected(&proxy), 0.0);
+
         proxy.send(&pay("new", "k")).assert_executed(201);
         assert_eq!(suspected(&proxy), 0.0);
+
         latch.open();
         assert_eq!(first.response().status, status);
         assert_eq!((suspected(&proxy), upstream.executions("k")), (1.0, 2));
@@ -222,6 +227,7 @@ fn verified_callers_and_request_hashes_never_count() {
     let upstream = Upstream::start(api_with_users());
     let signer = Signer::es256("k");
     let (names, keys) = (["alice", "bob"], jwks(&[&signer]));
+
     for (builder, requests) in [
         (
             jwt_proxy(&upstream, &keys),
@@ -251,6 +257,7 @@ fn steady_traffic_with_expiring_tokens_has_no_problem() {
     const OPERATIONS: usize = 500;
     let upstream = api();
     let proxy = Proxy::builder(&upstream).start();
+
     parallel(4, |client| {
         let mut token = format!("client-{client}");
         for (turn, number) in (client..OPERATIONS).step_by(4).enumerate() {

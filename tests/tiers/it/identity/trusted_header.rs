@@ -27,8 +27,10 @@ fn as_user(user: &str) -> Req {
 fn header_from_trusted_proxy_identifies_caller() {
     let upstream = Upstream::payments();
     let proxy = proxy_builder(&upstream, true).start();
+
     proxy.send(&as_user("alice")).assert_executed(201);
     assert_eq!(upstream.last_request().headers("x-user-id"), ["alice"]);
+
     // `Authorization` is not part of this scope.
     proxy.send(&as_user("alice").auth("a")).assert_replayed(201);
     proxy.send(&as_user("bob").auth("a")).assert_executed(201);
@@ -45,6 +47,7 @@ fn header_from_trusted_proxy_identifies_caller() {
         .send(&as_user("alice").header("Connection", "X-User-Id"))
         .assert_problem(400, "request-invalid", "not-executed");
     assert_eq!(upstream.executions("k1"), 2);
+
     // Underscore variants are removed, because the trusted proxy may have passed them on from a
     // client.
     proxy
@@ -54,6 +57,7 @@ fn header_from_trusted_proxy_identifies_caller() {
                 .header("X-User_Id", "bob"),
         )
         .assert_replayed(201);
+
     proxy.send(
         &Req::get("/pay")
             .header("X-User-Id", "alice")
@@ -94,10 +98,12 @@ fn explain_says_that_the_header_needs_a_trusted_peer() {
 fn header_from_untrusted_peer_is_removed_on_all_routes() {
     let upstream = Upstream::payments();
     let proxy = proxy_builder(&upstream, false).start();
+
     proxy
         .send(&as_user("alice"))
         .assert_problem(400, "caller-unknown", "not-executed");
     assert_eq!(upstream.requests().len(), 0);
+
     for name in ["X-User-Id", "x-user-id", "X_User_Id", "X_USER-ID"] {
         let mut requests = 0;
         for request in [
@@ -115,6 +121,7 @@ fn header_from_untrusted_peer_is_removed_on_all_routes() {
             );
             requests += 1;
         }
+
         let received = upstream.requests();
         assert_eq!(
             received.len() % requests,
@@ -126,6 +133,7 @@ fn header_from_untrusted_peer_is_removed_on_all_routes() {
                 !String::from_utf8_lossy(&request.head.raw).contains("alice"),
                 "{name}"
             );
+
             let mut remaining = request.header_names();
             remaining.retain(|name| ["Accept", "X-Z"].contains(name));
             assert_eq!(
@@ -165,12 +173,14 @@ fn check_rejects_unsafe_trusted_header_config() {
         run_cli_in(dir.path(), &["check", "a.toml"])
     };
     let scope = "[defaults]\nscope = [\"trusted-header:X-User\"]";
+
     let output = check(scope);
     assert_eq!(output.code, 78, "{output:?}");
     assert!(
         output.stderr.contains("a.toml:2:10") && output.stderr.contains("server.trusted_proxies"),
         "{output:?}"
     );
+
     assert_eq!(
         check(&format!(
             "[server]\ntrusted_proxies = [\"10.0.0.7/32\"]\n{scope}"
@@ -178,6 +188,7 @@ fn check_rejects_unsafe_trusted_header_config() {
         .code,
         0
     );
+
     // Peers on a Unix socket are trusted.
     assert_eq!(
         check(&format!(
@@ -186,6 +197,7 @@ fn check_rejects_unsafe_trusted_header_config() {
         .code,
         0
     );
+
     for name in [
         "Authorization",
         "cookie",

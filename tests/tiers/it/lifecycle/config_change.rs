@@ -54,6 +54,7 @@ fn each_setting_is_refused_by_a_reload_and_at_startup() {
         FORWARD_AUTH.replace("/id", "/name"),
         FORWARD_AUTH.replace("/me", "/you"),
     );
+
     let cases: [(&[&str], &[&str], &str); 12] = [
         (&[], &[PARTNER], "scope"),
         (&[PARTNER], &[], "scope"),
@@ -73,6 +74,7 @@ fn each_setting_is_refused_by_a_reload_and_at_startup() {
         (&[PARTNER], &[PARTNER, "host = \"api.test\""], "host"),
     ];
     let upstream = Upstream::payments();
+
     for (before, after, setting) in cases {
         let builder = Backend::Embedded.proxy(&upstream);
         let (change, after) = (
@@ -80,6 +82,7 @@ fn each_setting_is_refused_by_a_reload_and_at_startup() {
             orders(&builder, after),
         );
         let error = orders(&builder, before).start().reload(&after).unwrap_err();
+
         assert!(
             error.contains(&change) && error.contains(ACCEPT_FLAG),
             "{error}"
@@ -93,11 +96,13 @@ fn refused_reload_applies_nothing() {
     let upstream = Upstream::payments();
     let builder = Proxy::builder(&upstream);
     let proxy = builder.start();
+
     proxy.send(&order("k")).assert_executed(201);
     let error = proxy
         .reload(&builder.defaults(PARTNER).defaults("mismatch_status = 409"))
         .unwrap_err();
     assert!(error.contains("[defaults]: `scope`"), "{error}");
+
     proxy.send(&order("k")).assert_replayed(201);
     proxy
         .send(&order("k").body("other"))
@@ -212,10 +217,12 @@ fn only_routes_that_change_an_id_count_as_a_change() {
     let base = Backend::Embedded.proxy(&upstream);
     let partners = format!("name = \"partners\"\npath = \"/partners/{{*rest}}\"\n{PARTNER}");
     let builder = base.clone().route(&partners);
+
     orders(&builder, &[])
         .start()
         .send(&order("k"))
         .assert_executed(201);
+
     let renamed = builder
         .clone()
         .route("name = \"sales\"\npath = \"/orders\"\nkey = { required = true }");
@@ -232,6 +239,7 @@ fn only_routes_that_change_an_id_count_as_a_change() {
         proxy.send(&order("k")).assert_replayed(201);
         assert_eq!(proxy.log_count("record IDs"), 0);
     }
+
     expect_refused(&base, "route `partners`: `scope`");
     expect_refused(
         &base.route(&partners.replace("\"partners\"", "\"other\"")),
@@ -302,6 +310,7 @@ fn route_with_the_default_settings_keeps_them_in_shadow_mode() {
     let upstream = Upstream::payments();
     let builder = Backend::Embedded.proxy(&upstream);
     let (proxy, changed) = (orders(&builder, &[]).start(), orders(&builder, &[PARTNER]));
+
     proxy.send(&order("k")).assert_executed(201);
     proxy.reload(&orders(&builder, &[PARTNER, SHADOW])).unwrap();
     assert!(
@@ -310,9 +319,11 @@ fn route_with_the_default_settings_keeps_them_in_shadow_mode() {
             .unwrap_err()
             .contains("route `orders`: `scope`")
     );
+
     drop(proxy);
     drop(orders(&builder, &["mode = 'off'"]).start());
     expect_refused(&changed, "route `orders`: `scope`");
+
     orders(&builder, &[])
         .start()
         .send(&order("k"))
@@ -322,6 +333,7 @@ fn route_with_the_default_settings_keeps_them_in_shadow_mode() {
 #[test]
 fn route_cannot_return_to_the_default_settings_through_shadow_mode() {
     let upstream = Upstream::payments();
+
     // The route's settings are either the only ones in the store, or replace previous ones that a
     // restart accepts.
     for has_previous in [false, true] {
@@ -334,6 +346,7 @@ fn route_cannot_return_to_the_default_settings_through_shadow_mode() {
             drop(builder.start());
         }
         let proxy = per_path.clone().flag(ACCEPT_FLAG).start();
+
         proxy.send(&order(&key)).assert_executed(201);
         proxy.reload(&orders(&builder, &[SHADOW])).unwrap();
         for changed in [orders(&builder, &[]), builder.clone()] {
@@ -344,6 +357,7 @@ fn route_cannot_return_to_the_default_settings_through_shadow_mode() {
                     .contains("route `orders`: `key.per_path`")
             );
         }
+
         proxy.reload(&per_path).unwrap();
         proxy.send(&order(&key)).assert_replayed(201);
         assert_eq!(upstream.executions(&key), 1);
@@ -355,7 +369,9 @@ fn route_cannot_give_up_its_requests_while_it_enters_shadow_mode() {
     let upstream = Upstream::payments();
     let builder = Backend::Embedded.proxy(&upstream);
     let proxy = orders(&builder, &["key.per_path = true"]).start();
+
     proxy.send(&order("k")).assert_executed(201);
+
     // `/orders` would fall to `[defaults]`, which enforces with other IDs.
     let moved = builder.clone().route(&format!(
         "name = 'orders'\npath = '/v2/orders'\nkey.per_path = true\n{SHADOW}"
@@ -367,8 +383,10 @@ fn route_cannot_give_up_its_requests_while_it_enters_shadow_mode() {
             .contains("route `orders`: `path`")
     );
     proxy.send(&order("k")).assert_replayed(201);
+
     drop(proxy);
     expect_refused(&moved, "route `orders`: `path`");
+
     drop(moved.clone().flag(ACCEPT_FLAG).start());
     drop(moved.start());
     assert_eq!(upstream.executions("k"), 1);
@@ -377,6 +395,7 @@ fn route_cannot_give_up_its_requests_while_it_enters_shadow_mode() {
 #[test]
 fn reload_refuses_store_settings_with_which_a_restart_would_fail() {
     let upstream = Upstream::payments();
+
     let changes = [
         (format!("hash_key = {OTHER:?}"), "`hash_key`"),
         ("namespace = 'two'".into(), "`namespace`"),
@@ -413,10 +432,12 @@ fn shadow_only_instance_is_checked_when_it_starts_to_enforce() {
     let upstream = Upstream::payments();
     let builder = Backend::Embedded.proxy(&upstream);
     let changed = builder.clone().defaults(PARTNER);
+
     // Not even the flag makes it write its settings.
     let shadow = changed.clone().defaults(SHADOW).flag(ACCEPT_FLAG);
     drop(shadow.start());
     builder.start().send(&order("k")).assert_executed(201);
+
     let proxy = shadow.start();
     assert!(
         proxy
@@ -424,6 +445,7 @@ fn shadow_only_instance_is_checked_when_it_starts_to_enforce() {
             .unwrap_err()
             .contains("[defaults]: `scope`")
     );
+
     proxy.reload(&builder).unwrap();
     proxy.send(&order("k")).assert_replayed(201);
 }
@@ -433,6 +455,7 @@ fn hash_key_and_namespace_are_checked_and_the_key_is_not_stored() {
     let upstream = Upstream::payments();
     let plain = Backend::Embedded.proxy(&upstream);
     let builder = with_keys(plain.clone(), &format!("{KEY:?}"));
+
     builder.start().send(&order("k")).assert_executed(201);
     let log = expect_refused(
         &builder
@@ -443,6 +466,7 @@ fn hash_key_and_namespace_are_checked_and_the_key_is_not_stored() {
     let file = String::from_utf8_lossy(&std::fs::read(builder.dir().join("records.db")).unwrap())
         .into_owned();
     assert!(file.contains("hash_key") && !log.contains(&OTHER[..40]));
+
     // The second text is the decoded key.
     for secret in [&HASH_KEY[..40], "@ABCDEFGHIJKLMNO"] {
         assert!(!log.contains(secret) && !file.contains(secret));
@@ -452,6 +476,7 @@ fn hash_key_and_namespace_are_checked_and_the_key_is_not_stored() {
         &builder.clone().set("store", "namespace = \"two\""),
         "[store]: `namespace`",
     );
+
     let (code, log) = builder
         .clone()
         .set("store", "hash_key = \"\"")
@@ -471,6 +496,7 @@ fn dropping_the_hash_key_is_never_a_rollback() {
         .set("store", "hash_key = '${HASH_KEY:-}'");
     let plain = builder.set("store", "encryption_key = '${KEY:-}'");
     let encrypted = plain.clone().env("HASH_KEY", HASH_KEY).env("KEY", KEY);
+
     drop(plain.start());
     encrypted
         .clone()
@@ -497,16 +523,19 @@ fn equal_id_from_another_forward_auth_field_gets_no_replay() {
             _ => exchange.pay(),
         })
     };
+
     for uniqueness in ["caller", "global"] {
         let before = format!("{FORWARD_AUTH}\nkey.uniqueness = {uniqueness:?}");
         let upstream = Upstream::start(api(br#"{"id":1}"#));
         let builder = Backend::Embedded.proxy(&upstream);
+
         builder
             .clone()
             .defaults(&before)
             .start()
             .send(&order("k"))
             .assert_executed(201);
+
         upstream.set_script(api(br#"{"id":2,"account":1}"#));
         let proxy = builder
             .defaults(&before.replace("/id", "/account"))

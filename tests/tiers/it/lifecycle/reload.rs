@@ -31,6 +31,7 @@ fn retry_status(proxy: &Proxy, key: &str) -> String {
 fn a_reload_changes_routes_and_defaults() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
+
     assert_eq!(retry_status(&proxy, "before"), "replayed");
     let changed = proxy
         .config
@@ -44,6 +45,7 @@ fn a_reload_changes_routes_and_defaults() {
     proxy
         .send(&Req::pay("before").body("{}"))
         .assert_problem(409, "key-reused", "mismatch");
+
     // Records survive the reload.
     proxy.send(&Req::pay("before")).assert_replayed(201);
 }
@@ -55,6 +57,7 @@ fn reload_changes_connection_limit() {
     let proxy = Proxy::builder(&upstream)
         .set("server", "max_connections = 1")
         .start();
+
     let set_limit = |max: u32| {
         let limit = format!("max_connections = {max}");
         reload(
@@ -66,12 +69,16 @@ fn reload_changes_connection_limit() {
             proxy.admin_get("/metrics").text().contains(&line)
         });
     };
+
     let mut first = proxy.connect();
     first.expect_usable(&Req::get("/1"));
+
     let mut second = Req::get("/2").begin(proxy.address());
     assert!(second.is_silent_for(SILENCE));
+
     set_limit(2);
     assert_eq!(second.response().status, 201);
+
     set_limit(1);
     let mut third = Req::get("/3").begin(proxy.address());
     drop(first);
@@ -79,6 +86,7 @@ fn reload_changes_connection_limit() {
         third.is_silent_for(SILENCE),
         "the remaining connection should still fill the limit"
     );
+
     drop(second);
     assert_eq!(third.response().status, 201);
 }
@@ -88,6 +96,7 @@ fn invalid_config_is_logged_and_ignored() {
     let upstream = Upstream::payments();
     let mut proxy = Proxy::builder(&upstream).start();
     let good = proxy.config.toml();
+
     let broken = [
         "this is not toml".to_owned(),
         good.replace("[upstream]", "[upstream]\nunknown_key = 1"),
@@ -109,16 +118,19 @@ fn invalid_config_is_logged_and_ignored() {
         reload(&proxy, config);
         proxy.wait_until("the error is reported", || errors() > before);
         assert_eq!(retry_status(&proxy, &format!("k{index}")), "replayed");
+
         assert_eq!(
             proxy.send(&Req::post("/required").auth("a")).status,
             201,
             "an invalid config must not be partly applied"
         );
     }
+
     std::fs::remove_file(proxy.config.file()).unwrap();
     proxy.sighup();
     assert_eq!(retry_status(&proxy, "gone"), "replayed");
     assert!(proxy.is_running());
+
     // A later valid config is applied.
     let changed = proxy.config.clone().defaults("mode = \"off\"");
     reload_with(&proxy, &changed);
@@ -131,8 +143,10 @@ fn invalid_config_is_logged_and_ignored() {
 fn listener_and_store_changes_require_restart() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
+
     let address = proxy.address().clone();
     proxy.send(&Req::pay("k1")).assert_executed(201);
+
     let changed = proxy
         .config
         .clone()
@@ -162,6 +176,7 @@ fn in_flight_request_keeps_its_upstream() {
         exchange.respond(200, &[], b"from the new one");
     }));
     let proxy = Proxy::builder(&old).start();
+
     let mut running = Req::pay("k1").begin(proxy.address());
     old.wait_executions(1);
     let changed = proxy
@@ -175,11 +190,13 @@ fn in_flight_request_keeps_its_upstream() {
     proxy
         .send(&Req::pay("k1"))
         .assert_problem(409, "in-progress", "in-progress");
+
     latch.open();
     assert_eq!(
         running.response().assert_executed(201).text(),
         "from the old one"
     );
+
     assert_eq!(proxy.send(&Req::pay("k1")).text(), "from the old one");
     assert_eq!(proxy.send(&Req::pay("k2")).text(), "from the new one");
 }
@@ -188,10 +205,12 @@ fn in_flight_request_keeps_its_upstream() {
 fn keep_alive_connections_use_new_config() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
+
     let mut client = proxy.connect();
     client
         .expect_usable(&Req::post("/required").auth("a"))
         .assert_unmarked(201);
+
     let changed = proxy
         .config
         .clone()
@@ -210,6 +229,7 @@ fn a_reload_under_traffic_loses_nothing() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
     let address = proxy.address().clone();
+
     let sending = crate::support::client::in_background(move || {
         crate::support::client::parallel(4, |worker| {
             (0..100).all(|index| {
@@ -220,6 +240,7 @@ fn a_reload_under_traffic_loses_nothing() {
             })
         })
     });
+
     for round in 0..10 {
         reload_with(
             &proxy,
@@ -241,6 +262,7 @@ fn lease_is_validated_against_active_store_timeout() {
         .set("store", "timeout = \"2s\"")
         .start();
     let good = proxy.config.toml();
+
     // This file is valid by itself, but `store.timeout` only changes on restart.
     let shorter = proxy
         .config
@@ -308,6 +330,7 @@ fn reload_command_prints_the_errors_of_the_instance() {
     let proxy = Proxy::builder(&Upstream::payments())
         .set("server", "shutdown_delay = '10m'")
         .start();
+
     for (line, expected) in [
         ("retension = '1h'", "did you mean `retention`?"),
         ("scope = []", "changes record IDs"),
@@ -318,12 +341,14 @@ fn reload_command_prints_the_errors_of_the_instance() {
             "{output:?}"
         );
     }
+
     assert!(
         proxy
             .reload_command(&proxy.config.toml(), &[])
             .stdout
             .contains("is unchanged")
     );
+
     proxy.sigterm();
     proxy.wait_not_ready();
     let output = proxy.reload_command(&proxy.config.toml(), &[]);
@@ -339,12 +364,14 @@ fn reload_of_an_unchanged_file_says_so_and_rereads_secrets() {
     std::fs::write(config.dir().join("token"), ADMIN_TOKEN).unwrap();
     let proxy = config.start();
     std::fs::write(config.dir().join("token"), "rotated").unwrap();
+
     let CliOutput { code, stdout, .. } = proxy.reload_command(&config.toml(), &[]);
     assert!(
         code == 0 && stdout.contains("oncegate.toml is unchanged") && !stdout.contains("rotated"),
         "{stdout}"
     );
     assert!(stdout.ends_with("  admin.token changed\n"), "{stdout}");
+
     proxy.wait_log_text("the file is unchanged");
     assert_eq!(
         Req::get("/records")

@@ -19,14 +19,17 @@ use crate::support::{
 fn shutdown_waits_for_execution_after_client_disconnect() {
     let (upstream, latch) = blocking_upstream();
     let mut proxy = Proxy::builder(&upstream).store("file:records.db").start();
+
     let client = Req::pay("k1").begin(proxy.address());
     upstream.wait_executions(1);
     client.reset();
     proxy.sigterm();
     wait_listener_closed(&proxy);
     assert!(proxy.is_running());
+
     latch.open();
     assert_eq!(proxy.wait_exit(DEADLINE), 0);
+
     proxy.restart();
     proxy.send(&Req::pay("k1")).assert_replayed(201);
 }
@@ -38,13 +41,16 @@ fn shutdown_waits_for_execution_after_504() {
         .store("file:records.db")
         .set("upstream", "response_timeout = \"100ms\"")
         .start();
+
     proxy
         .send(&Req::pay("k1"))
         .assert_problem(504, "outcome-unknown", "in-progress");
+
     proxy.sigterm();
     wait_listener_closed(&proxy);
     latch.open();
     assert_eq!(proxy.wait_exit(DEADLINE), 0);
+
     proxy.restart();
     proxy.send(&Req::pay("k1")).assert_replayed(201);
     assert_eq!(upstream.executions("k1"), 1);
@@ -56,10 +62,12 @@ fn idle_connections_do_not_delay_shutdown() {
     let mut proxy = Proxy::builder(&upstream)
         .set("server", "header_timeout = \"60s\"")
         .start();
+
     let mut idle: Vec<Client> = (0..5).map(|_| proxy.connect()).collect();
     for client in &mut idle[..3] {
         client.expect_usable(&Req::get("/"));
     }
+
     proxy.sigterm();
     // The deadline is shorter than `shutdown_grace` and the connections' timeouts.
     assert_eq!(proxy.wait_exit(DEADLINE), 0);
@@ -72,15 +80,18 @@ fn idle_connections_do_not_delay_shutdown() {
 fn second_signal_skips_grace_period() {
     let (upstream, latch) = blocking_upstream();
     let mut proxy = Proxy::builder(&upstream).store("file:records.db").start();
+
     let mut running = Req::pay("k1").begin(proxy.address());
     upstream.wait_executions(1);
     proxy.sigterm();
     wait_listener_closed(&proxy);
+
     proxy.sigterm();
     running
         .response()
         .assert_problem(504, "outcome-unknown", "unknown");
     assert_eq!(proxy.wait_exit(DEADLINE), 0);
+
     latch.open();
     proxy.restart();
     proxy
@@ -115,13 +126,16 @@ fn shutdown_delay_moves_http1_clients_to_new_connections() {
     let proxy = Proxy::builder(&upstream)
         .set("server", "shutdown_delay = \"10m\"")
         .start();
+
     let mut idle = proxy.connect();
     idle.expect_usable(&Req::post("/pay").key("no-caller"))
         .assert_problem(400, "caller-unknown", "not-executed");
+
     let running = Req::pay("k1").begin(proxy.address());
     upstream.wait_executions(1);
     proxy.sigterm();
     proxy.wait_not_ready();
+
     latch.open();
     idle.send(&Req::pay("k2").bytes());
     for mut client in [running, idle, Req::pay("k3").begin(proxy.address())] {
@@ -184,6 +198,7 @@ fn websocket_is_closed_with_the_listener() {
     let mut proxy = Proxy::builder(&upstream)
         .set("server", "shutdown_grace = \"10m\"")
         .start();
+
     let request = Req::get("/chat")
         .header("Connection", "Upgrade")
         .header("Upgrade", "websocket")
@@ -275,14 +290,17 @@ fn waiting_duplicate_gets_a_response_during_shutdown() {
         .defaults("in_flight = \"wait\"")
         .defaults("wait_timeout = \"30s\"")
         .start();
+
     let mut running = Req::pay("k1").begin(proxy.address());
     upstream.wait_executions(1);
     let mut waiting = Req::pay("k1").begin(proxy.address());
     proxy.wait_for_waiters(1);
+
     proxy.sigterm();
     wait_listener_closed(&proxy);
     latch.open();
     running.response().assert_executed(201);
+
     // Any of these responses is valid. A dropped connection is not.
     let response = waiting.response();
     assert!(
@@ -301,10 +319,12 @@ fn unfinished_stream_is_not_reported_as_unsaved_outcome() {
         }
         exchange.read_to_end();
     }));
+
     for (target, disconnects) in [("/silent", true), ("/silent", false), ("/endless", false)] {
         let mut proxy = Proxy::builder(&upstream)
             .set("server", "shutdown_grace = \"300ms\"")
             .start();
+
         let mut client = Req::post(target)
             .key("k1")
             .auth("alice")
@@ -324,6 +344,7 @@ fn unfinished_stream_is_not_reported_as_unsaved_outcome() {
             0,
             "{target} {disconnects}"
         );
+
         // The truncated stream must not appear complete.
         assert!(
             client.is_none_or(|mut client| !client.read_to_end().0.ends_with(b"0\r\n\r\n")),
@@ -346,18 +367,22 @@ fn shutdown_waits_for_stream_that_starts_after_504() {
     let mut proxy = Proxy::builder(&upstream)
         .set("upstream", "response_timeout = \"200ms\"")
         .start();
+
     proxy
         .send(&Req::pay("k1"))
         .assert_problem(504, "outcome-unknown", "in-progress");
+
     proxy.sigterm();
     wait_listener_closed(&proxy);
     start_stream.open();
     end_stream.wait_for_waiters(1);
+
     std::thread::sleep(Duration::from_millis(300));
     assert!(
         proxy.is_running() && !upstream.is_closed(0),
         "shutdown should wait for the stream to end"
     );
+
     end_stream.open();
     assert_eq!(proxy.wait_exit(DEADLINE), 0);
 }
@@ -369,16 +394,19 @@ fn shutdown_waits_for_flow_controlled_h2_response() {
         exchange.respond(200, &[], &vec![b'x'; 48 << 10]);
     }));
     let mut proxy = Proxy::builder(&upstream).start();
+
     // The window is slightly smaller than the response.
     let mut client = H2Client::connect_with_window(proxy.address(), 40_000);
     // Make sure that the proxy has applied the window setting.
     client.round_trip();
     let stream = client.start(H2Client::pay("k1"), true);
     upstream.wait_executions(1);
+
     proxy.send_until_settled(&Req::pay("k1").body(""));
     client.round_trip();
     proxy.sigterm();
     wait_listener_closed(&proxy);
+
     std::thread::sleep(Duration::from_millis(300));
     assert!(proxy.is_running());
     assert_eq!(client.finish(stream).unwrap().body.len(), 48 << 10);

@@ -128,11 +128,13 @@ fn watchdog_pings_continue_during_shutdown() {
         .env("NOTIFY_SOCKET", &format!("@{name}"))
         .env("WATCHDOG_USEC", "200000");
     let mut proxy = builder.start();
+
     assert!(manager.recv_skipping_watchdog().starts_with("READY=1\n"));
     assert_eq!(
         [manager.recv(), manager.recv(), manager.recv()],
         ["WATCHDOG=1"; 3]
     );
+
     proxy.sigterm();
     assert!(manager.recv_skipping_watchdog().starts_with("STOPPING=1\n"));
     // These arrive during `shutdown_delay`.
@@ -147,6 +149,7 @@ fn unreachable_notify_socket_is_only_a_warning() {
     let proxy = Proxy::builder(&upstream)
         .env("NOTIFY_SOCKET", "/nowhere/notify")
         .start();
+
     proxy.send(&Req::pay("k1")).assert_executed(201);
     proxy.wait_log_text("cannot connect to NOTIFY_SOCKET");
     assert_eq!(

@@ -25,6 +25,7 @@ fn key_tables_are_up_to_date() {
             collect_tables(name, &section["properties"], &mut tables);
         }
     }
+
     for (name, table) in &tables {
         replace_table(&mut page, name, table);
     }
@@ -33,6 +34,7 @@ fn key_tables_are_up_to_date() {
         tables.len(),
         "{PAGE} describes a section that does not exist"
     );
+
     if std::env::var_os("ONCEGATE_BLESS").is_some() {
         std::fs::write(repo_root().join(PAGE), &page).unwrap();
     }

@@ -83,15 +83,18 @@ fn unit_values(key: &str) -> Vec<String> {
 #[test]
 fn unit_runs_a_valid_command_on_the_default_config() {
     let config_path = "/etc/oncegate/oncegate.toml";
+
     assert!(run_cli(&["run", "--help"]).stdout.contains(config_path));
     let commands = subcommands();
     // `RestartPreventExitStatus` does not apply to `ExecStartPre`.
     assert_eq!(unit_values("ExecStartPre"), [""; 0]);
+
     let line = unit_values("ExecStart").remove(0);
     let words: Vec<_> = line.split(' ').collect();
     assert_eq!(words[..2], ["/usr/bin/oncegate", "run"]);
     assert!(commands.contains(&"run".to_owned()));
     assert_eq!(*words.last().unwrap(), config_path);
+
     let help = run_cli(&["run", "--help"]).stdout;
     for flag in words.iter().filter(|word| word.starts_with("--")) {
         assert!(help.contains(flag), "{line}");
@@ -110,6 +113,7 @@ fn unit_needs_only_systemd_239() {
          StateDirectoryMode SystemCallArchitectures SystemCallErrorNumber SystemCallFilter \
          TimeoutStopSec Type UMask User WantedBy Wants WatchdogSec WorkingDirectory";
     let unit = read_repo_file("docker/oncegate.service").replace("\\\n", "");
+
     for (key, _) in unit
         .lines()
         .filter(|line| !line.starts_with('#'))
@@ -140,6 +144,7 @@ fn unit_has_a_state_directory_for_the_default_store() {
         [""; 0],
         "a variable would override the file"
     );
+
     let starter = run_cli(&["init"]).stdout;
     let loaded = config::parse(
         &starter,

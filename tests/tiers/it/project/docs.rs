@@ -115,6 +115,7 @@ fn documented_commands_and_flags_exist() {
                 help = run_cli(&[args[0], args[1], "--help"]);
             }
             assert_eq!(help.code, 0, "{page}: unknown command in `{line}`");
+
             for flag in args.iter().filter(|arg| arg.starts_with("--")) {
                 assert!(
                     help.stdout.contains(flag.split('=').next().unwrap()),
@@ -124,6 +125,7 @@ fn documented_commands_and_flags_exist() {
             documented.insert(args[0].to_owned());
         }
     }
+
     for command in commands {
         assert!(
             documented.contains(&command),
@@ -209,6 +211,7 @@ fn links_and_paths_resolve() {
                 broken.push(format!("{page}: {link}"));
             }
         }
+
         let directories = [
             "benches/", "config/", "core/", "docker/", "docs/", "src/", "tests/", ".ci/",
         ];
@@ -333,6 +336,7 @@ fn each_alert_links_to_the_troubleshooting_section_that_explains_it() {
         );
         alerts.insert(alert);
     }
+
     let text = read_repo_file(TROUBLESHOOTING);
     assert_eq!(
         inline_code(&text)
@@ -391,6 +395,7 @@ fn check_prints_the_documented_output() {
         .replace("\"POST\"", "\"post\"")
         .replace("retention", "retension");
     fs::write(dir.path().join("bad.toml"), invalid).unwrap();
+
     let check = run_cli_in(dir.path(), &["check", "bad.toml"]);
     let [actual, documented] = [
         check.stderr + &check.stdout,
@@ -408,6 +413,7 @@ fn explain_prints_the_documented_output() {
         &code_blocks("README.md", "toml")[0],
     )
     .unwrap();
+
     let mut args = vec![
         "explain",
         "--config",
@@ -424,6 +430,7 @@ fn explain_prints_the_documented_output() {
     ] {
         args.extend(["-H", header]);
     }
+
     let explain = run_cli_in(dir.path(), &args);
     assert_eq!(
         non_empty_lines(&explain.stdout),
@@ -435,6 +442,7 @@ fn explain_prints_the_documented_output() {
 fn demo_prints_the_documented_output() {
     let demo = run_cli(&["demo"]);
     assert_eq!(demo.code, 0, "{demo:?}");
+
     // The Retry-After value depends on the machine's speed, and the column padding depends on that
     // value.
     let variable = regex::Regex::new(r"after \d+| +").unwrap();

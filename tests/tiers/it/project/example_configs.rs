@@ -34,6 +34,7 @@ fn example_configs_load_without_warnings() {
             "sidecar.toml"
         ]
     );
+
     for file in files {
         let source = ConfigSource {
             file: Some(file),

@@ -22,11 +22,13 @@ fn default_binary_ignores_failpoint_variables() {
         .env("ONCEGATE_PANIC_AT", "before-claim")
         .env("ONCEGATE_DEFECT", "caller-left-out")
         .start();
+
     proxy.send(&Req::pay("k1")).assert_executed(201);
     proxy.send(&Req::pay("k1")).assert_replayed(201);
     proxy.send(&Req::pay("k1").auth("b")).assert_executed(201);
     assert_eq!(upstream.executions("k1"), 2, "one for each caller");
     assert_eq!(proxy.log_count("failpoint"), 0, "{}", proxy.log_text());
+
     let version = run_cli(&["--version"]).stdout;
     assert_eq!(version, format!("oncegate {}\n", env!("CARGO_PKG_VERSION")));
 }
@@ -62,6 +64,7 @@ fn release_builds_do_not_enable_failpoints() {
             feature.get_ref()
         );
     }
+
     let mut files = vec![
         "Dockerfile".to_owned(),
         "README.md".to_owned(),
@@ -89,6 +92,7 @@ fn release_builds_do_not_enable_failpoints() {
             assert!(!is_build || enables_at_most_otlp(line), "{file}: {line}");
         }
     }
+
     assert!(builds >= 4, "found only {builds} build commands");
     assert_eq!(
         read_repo_file("Dockerfile")
@@ -96,6 +100,7 @@ fn release_builds_do_not_enable_failpoints() {
             .count(),
         1
     );
+
     let release = read_repo_file("docker/release");
     assert!(release.contains("options=(--release --locked --features otlp --bin oncegate)"));
     assert_eq!(release.matches("-features").count(), 1);

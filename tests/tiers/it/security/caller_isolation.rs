@@ -15,6 +15,7 @@ fn ambiguous_caller_and_key_combinations_do_not_collide() {
     let proxy = Proxy::builder(&upstream)
         .defaults("scope = [\"header:X-User\", \"header:X-Tenant\"]")
         .start();
+
     // (user, tenant, key) triples that would collide if they were concatenated, decoded or
     // normalized.
     let pairs = [
@@ -58,11 +59,13 @@ fn guessing_keys_does_not_reveal_other_callers_responses() {
         exchange.respond(201, &[], owner.as_bytes());
     }));
     let proxy = Proxy::builder(&upstream).start();
+
     for key in 0..200 {
         proxy
             .send(&Req::pay(&key.to_string()).auth("victim"))
             .assert_executed(201);
     }
+
     for key in 0..250 {
         let response = proxy.send(&Req::pay(&key.to_string()).auth("attacker"));
         response.assert_executed(201);
@@ -81,6 +84,7 @@ fn forged_token_for_same_subject_gets_no_replay() {
     use base64::{Engine as _, prelude::BASE64_URL_SAFE_NO_PAD};
     let part = |json: &str| BASE64_URL_SAFE_NO_PAD.encode(json);
     let claims = part(r#"{"iss":"idp","sub":"victim","aud":"api","exp":4000000000}"#);
+
     let victim = format!(
         "{}.{claims}.{}",
         part(r#"{"alg":"ES256"}"#),
@@ -89,6 +93,7 @@ fn forged_token_for_same_subject_gets_no_replay() {
     proxy
         .send(&Req::pay("k1").auth(&victim))
         .assert_executed(201);
+
     let expired = part(r#"{"iss":"idp","sub":"victim","aud":"api","exp":1}"#);
     let audience = part(r#"{"iss":"idp","sub":"victim","aud":"other","exp":4000000000}"#);
     let head = part(r#"{"alg":"ES256"}"#);
@@ -125,11 +130,13 @@ fn rejected_credentials_do_not_reserve_the_key() {
     }));
     // With a shared scope, the attacker and the victim address the same record.
     let proxy = Proxy::builder(&upstream).defaults("scope = []").start();
+
     for _ in 0..3 {
         proxy
             .send(&Req::pay("k1").auth("wrong"))
             .assert_released(401);
     }
+
     proxy
         .send(&Req::pay("k1").auth("right"))
         .assert_executed(201);
@@ -140,6 +147,7 @@ fn rejected_credentials_do_not_reserve_the_key() {
 fn host_variations_never_execute_twice() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
+
     proxy
         .send(&Req::pay("k1").host("api.test"))
         .assert_executed(201);

@@ -21,6 +21,7 @@ fn malformed_response_header_never_reaches_the_client() {
         b"no colon",
         b"X-\xff: 1",
     ];
+
     for line in broken {
         let message = [
             b"HTTP/1.1 201 Created\r\n",
@@ -34,6 +35,7 @@ fn malformed_response_header_never_reaches_the_client() {
             exchange.close();
         }));
         let proxy = Proxy::builder(&upstream).start();
+
         let label = String::from_utf8_lossy(line);
         let first = proxy.send(&Req::pay("k1"));
         assert_eq!(
@@ -41,12 +43,14 @@ fn malformed_response_header_never_reaches_the_client() {
             (502, "outcome-unknown".to_owned(), "unknown".to_owned()),
             "{label:?}"
         );
+
         let retry = proxy.send(&Req::pay("k1"));
         assert_eq!(
             retry.summary(),
             (409, "outcome-unknown".to_owned(), "unknown".to_owned()),
             "{label:?}"
         );
+
         for response in [first, retry] {
             assert!(
                 !format!("{:?}", response.head)
@@ -79,6 +83,7 @@ fn extra_response_is_not_delivered_to_the_next_caller() {
     }));
     let proxy = Proxy::builder(&upstream).start();
     proxy.wait_for_reuse();
+
     for number in 0..20 {
         let owner = format!("tenant-{number}");
         let response = proxy.send(&Req::pay(&format!("k{number}")).auth(&owner));
@@ -107,11 +112,13 @@ fn forged_idempotency_headers_are_removed() {
         exchange.send(format!("HTTP/1.1 201 Created\r\n{head}\r\nok").as_bytes());
     }));
     let proxy = Proxy::builder(&upstream).start();
+
     let first = proxy.send(&Req::pay("k1"));
     assert_eq!(
         (first.headers("idempotency-status"), first.is_replay()),
         (vec!["executed"], false)
     );
+
     let retry = proxy.send(&Req::pay("k1"));
     assert_eq!(
         (

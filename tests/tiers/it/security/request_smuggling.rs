@@ -71,6 +71,7 @@ fn ambiguous_framing_never_yields_a_second_request() {
         exchange.respond(200, &[], b"ok")
     }));
     let proxy = Proxy::builder(&upstream).start();
+
     let mut corpus = Vec::new();
     for (index, coding) in CODINGS.iter().enumerate() {
         for length in LENGTHS {
@@ -91,6 +92,7 @@ fn ambiguous_framing_never_yields_a_second_request() {
             corpus.push((headers, body, !unambiguous));
         }
     }
+
     for chunking in CHUNKINGS {
         corpus.push((
             "Transfer-Encoding: chunked\r\n".to_owned(),
@@ -99,6 +101,7 @@ fn ambiguous_framing_never_yields_a_second_request() {
         ));
     }
     assert!(corpus.len() > 150, "{}", corpus.len());
+
     for (key, head) in [
         ("", ""),
         ("Authorization: Bearer a\r\n", "Idempotency-Key: front\r\n"),
@@ -163,6 +166,7 @@ fn body_left_by_early_response_is_never_parsed_as_a_request() {
         )
         .route("name = \"small\"\npath = \"/small\"\nmax_request_body = \"1KiB\"")
         .start();
+
     proxy.send(&Req::pay("first")).assert_executed(201);
     let body: Vec<u8> = format!("\r\n\r\n{SMUGGLED}")
         .bytes()
@@ -173,6 +177,7 @@ fn body_left_by_early_response_is_never_parsed_as_a_request() {
     proxy
         .send(&Req::pay("stored").body(stored_body.clone()))
         .assert_executed(201);
+
     let anonymous = Req::post("/pay").key("k");
     let cases: [(&str, Req, u16); 10] = [
         ("a replay", Req::pay("stored").body(stored_body), 201),
@@ -219,6 +224,7 @@ fn body_left_by_early_response_is_never_parsed_as_a_request() {
             405,
         ),
     ];
+
     for (name, request, status) in cases {
         let mut client = proxy.send_raw(request.bytes());
         let response = client.try_response_to("POST");
@@ -227,6 +233,7 @@ fn body_left_by_early_response_is_never_parsed_as_a_request() {
             Some(status),
             "{name}"
         );
+
         client.send(&Req::get("/next").bytes());
         // The connection must either serve `/next` or be closed.
         if let Some(Response { status, body, .. }) = client.try_response_to("GET") {
@@ -257,6 +264,7 @@ fn connection_header_cannot_strip_significant_headers() {
     let proxy = Proxy::builder(&upstream)
         .defaults("fingerprint = { headers = [\"X-Api-Version\"] }")
         .start();
+
     let significant = [
         "Idempotency-Key",
         "idempotency-key",
@@ -277,6 +285,7 @@ fn connection_header_cannot_strip_significant_headers() {
         response.assert_problem(400, "request-invalid", "not-executed");
     }
     assert_eq!(upstream.requests().len(), 0);
+
     proxy
         .send(
             &Req::pay("k1")
@@ -293,6 +302,7 @@ fn url_override_headers_do_not_affect_routing() {
     let proxy = Proxy::builder(&upstream)
         .route("name = \"pay\"\npath = \"/pay\"\nmethods = [\"POST\"]\nkey = { required = true }")
         .start();
+
     for name in ["X-Original-URL", "X-Rewrite-URL", "X-Original-Method"] {
         assert_eq!(
             proxy
@@ -310,6 +320,7 @@ fn url_override_headers_do_not_affect_routing() {
             .send(&Req::post("/pay").header(name, "/health"))
             .assert_problem(400, "key-missing", "not-executed");
     }
+
     // `X-Forwarded-*` headers from an untrusted peer are removed.
     for name in [
         "X-Forwarded-Path",

@@ -135,6 +135,7 @@ fn check_and_explain_never_print_the_encryption_key() {
         let output = Command::new(binary()).args(arguments).output().unwrap();
         [output.stdout, output.stderr].concat()
     };
+
     for value in [
         format!("{CANARY_KEY:?}"),
         "\"${file:the.key}\"".to_owned(),
@@ -178,6 +179,7 @@ fn requests_cannot_forge_log_lines() {
     let mut proxy = Proxy::builder(&upstream)
         .set("log", "level = \"debug\"")
         .start();
+
     let hostile = [
         Req::post("/pay/%0d%0a{\"level\":\"ERROR\",\"message\":\"forged\"}")
             .auth("a")
@@ -196,8 +198,10 @@ fn requests_cannot_forge_log_lines() {
         client.read_to_end();
     }
     proxy.send(&Req::pay("last")).assert_executed(201);
+
     proxy.sigterm();
     assert_eq!(proxy.wait_exit(DEADLINE), 0);
+
     let log = proxy.log_text();
     for line in log.lines() {
         let event: serde_json::Value =

@@ -76,6 +76,7 @@ fn expired_responses_are_overwritten() {
             "{route}\nfingerprint.headers = ['Idempotency-Key']"
         ))
     });
+
     let deadline = Instant::now() + DEADLINE;
     // A stop does not wait for records to expire or to be swept.
     while stop_and_search(&mut proxy) > 0 {

@@ -64,6 +64,7 @@ async fn copy_of_open_store_contains_all_acknowledged_writes() {
     let dir = tempfile::tempdir().unwrap();
     let snapshot = tempfile::tempdir().unwrap();
     let store = open(Location::File(store_path(&dir))).await.unwrap();
+
     for number in 0..30 {
         let mine = claim(number, 1);
         expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
@@ -78,6 +79,7 @@ async fn copy_of_open_store_contains_all_acknowledged_writes() {
                     .await,
             );
         }
+
         if number % 10 != 9 {
             continue;
         }
@@ -154,12 +156,14 @@ async fn second_open_is_rejected() {
     let Err(error @ OpenError::InUse(_)) = open(Location::File(store_path(&dir))).await else {
         panic!("opened twice")
     };
+
     let message = error.to_string();
     assert!(
         message.contains(&*store_path(&dir).to_string_lossy()),
         "{message}"
     );
     assert!(message.contains("stop the other process"), "{message}");
+
     // The failed attempt closed a descriptor of the file, which must not release the lock.
     assert!(matches!(
         fs::File::open(store_path(&dir)).unwrap().try_lock(),
@@ -178,6 +182,7 @@ async fn second_open_is_rejected() {
 #[tokio::test]
 async fn unrelated_file_is_rejected_and_not_modified() {
     let dir = tempfile::tempdir().unwrap();
+
     for content in [
         b"#!/bin/sh\necho hello\n".to_vec(),
         vec![0; 5],
@@ -186,6 +191,7 @@ async fn unrelated_file_is_rejected_and_not_modified() {
     ] {
         fs::write(store_path(&dir), &content).unwrap();
         let opened = open(Location::File(store_path(&dir))).await;
+
         let Err(error @ OpenError::File { .. }) = opened else {
             panic!("opened an unrelated file of {} bytes", content.len())
         };
@@ -201,6 +207,7 @@ async fn unrelated_file_is_rejected_and_not_modified() {
 async fn damaged_store_does_not_panic() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(Location::File(store_path(&dir))).await.unwrap();
+
     for number in 0..50 {
         let mine = claim(number, 1);
         expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
@@ -214,6 +221,7 @@ async fn damaged_store_does_not_panic() {
                 .await,
         );
     }
+
     drop(store);
     let good = fs::read(store_path(&dir)).unwrap();
     for (from, length) in [
@@ -243,6 +251,7 @@ async fn damaged_store_does_not_panic() {
             }
         }
     }
+
     // Truncate the file.
     fs::write(store_path(&dir), &good[..good.len() / 2]).unwrap();
     drop(open(Location::File(store_path(&dir))).await);
@@ -251,6 +260,7 @@ async fn damaged_store_does_not_panic() {
 #[tokio::test]
 async fn unusable_path_is_rejected_with_the_cause() {
     let dir = tempfile::tempdir().unwrap();
+
     for (path, reason) in [
         (
             dir.path().join("missing/store.db"),

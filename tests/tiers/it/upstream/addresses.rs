@@ -34,6 +34,7 @@ fn requests_are_spread_over_pooled_connections() {
     ];
     let proxy = builder(&upstreams.each_ref().map(Upstream::url)).start();
     proxy.wait_for_reuse();
+
     pay(&proxy, "k", 26);
     assert_eq!(
         upstreams.each_ref().map(Upstream::executions_total),
@@ -45,6 +46,7 @@ fn requests_are_spread_over_pooled_connections() {
             .all(|upstream| upstream.requests().iter().any(|request| request.is_reused))
     );
     proxy.send(&Req::pay("k1")).assert_replayed(201);
+
     for _ in 0..4 {
         proxy.send(&Req::get("/"));
     }
@@ -170,6 +172,7 @@ fn application_errors_and_broken_uploads_skip_nothing_and_gateway_errors_at_most
             exchange.respond(status, headers, b"")
         }))
     };
+
     for upstreams in [
         [respond(500, &[]), respond(201, &[])],
         [
@@ -178,6 +181,7 @@ fn application_errors_and_broken_uploads_skip_nothing_and_gateway_errors_at_most
         ],
     ] {
         let proxy = builder(&upstreams.each_ref().map(Upstream::url)).start();
+
         for _ in 0..8 {
             let head = Req::new("POST", "/upload")
                 .header("Transfer-Encoding", "chunked")
@@ -191,6 +195,7 @@ fn application_errors_and_broken_uploads_skip_nothing_and_gateway_errors_at_most
             );
         }
         assert_eq!(count_unknown(&proxy), 0);
+
         let payments = |upstream: &Upstream| {
             upstream
                 .requests()
@@ -206,6 +211,7 @@ fn application_errors_and_broken_uploads_skip_nothing_and_gateway_errors_at_most
             ([20, 20], 0)
         );
     }
+
     let upstreams = [(); 3].map(|()| respond(502, &[]));
     let proxy = builder(&upstreams.each_ref().map(Upstream::url)).start();
     assert_eq!(count_unknown(&proxy), 40);
@@ -253,6 +259,7 @@ fn connect_timeout_and_failed_handshake_move_the_request() {
     let tls = format!("tls = {{ ca = {:?} }}", ca.path("ca.crt"));
     let proxy =
         builder(&[silent.url(), untrusted.https_url(), working.url()]).set("upstream", &tls);
+
     pay(
         &proxy.set("upstream", "connect_timeout = \"4s\"").start(),
         "k",
@@ -271,6 +278,7 @@ fn sent_request_never_moves() {
         let upstreams =
             [(); 2].map(|()| Upstream::start(Script::on_request(|exchange| exchange.close())));
         let proxy = builder(&upstreams.each_ref().map(Upstream::url)).start();
+
         let mut sent = 0;
         proxy.wait_until("a request fails on a reused connection", || {
             proxy.wait_for_reuse();
@@ -305,6 +313,7 @@ fn sent_request_never_moves() {
 #[test]
 fn upstream_host_is_that_of_the_chosen_url() {
     let upstreams = [Upstream::payments(), Upstream::payments()];
+
     pay(
         &builder(&upstreams.each_ref().map(Upstream::url))
             .set("upstream", "host = \"upstream\"")

@@ -54,6 +54,7 @@ fn refused_stream_is_retried_once_on_a_new_connection() {
         }
     });
     let proxy = proxy_builder(&upstream).start();
+
     proxy.send(&Req::pay("k1")).assert_executed(201);
     proxy.send(&Req::pay("k1")).assert_replayed(201);
     assert_eq!(
@@ -64,6 +65,7 @@ fn refused_stream_is_retried_once_on_a_new_connection() {
         ),
         (2, 1, 2)
     );
+
     // If the retry is also refused, the key is released.
     upstream.set(|peer, stream| peer.reset(stream, REFUSED_STREAM));
     let before = upstream.requests();
@@ -71,6 +73,7 @@ fn refused_stream_is_retried_once_on_a_new_connection() {
         .send(&Req::pay("k2"))
         .assert_problem(502, "upstream-unreachable", "not-executed");
     assert_eq!(upstream.requests(), before + 2);
+
     upstream.set(|peer, stream| peer.pay(stream));
     proxy.send(&Req::pay("k2")).assert_executed(201);
     assert_eq!(upstream.executions(), 2);
@@ -93,9 +96,11 @@ fn stream_refused_after_a_504_is_retried_and_its_response_is_stored() {
     let proxy = proxy_builder(&upstream)
         .set("upstream", "response_timeout = \"100ms\"")
         .start();
+
     proxy
         .send(&Req::pay("k1"))
         .assert_problem(504, "outcome-unknown", "in-progress");
+
     latch.open();
     proxy
         .send_until_not(&Req::pay("k1"), "in-progress")
@@ -141,8 +146,10 @@ fn goaway_allows_retry_only_above_last_stream_id() {
         }
     });
     let proxy = proxy_builder(&upstream).start();
+
     proxy.send(&Req::pay("above")).assert_executed(201);
     assert_eq!((upstream.requests(), upstream.executions()), (2, 1));
+
     // The error code makes no difference.
     let attempts = AtomicUsize::new(0);
     upstream.set(move |peer, stream| {
@@ -155,6 +162,7 @@ fn goaway_allows_retry_only_above_last_stream_id() {
     let fresh = proxy_builder(&upstream).start();
     fresh.send(&Req::pay("calm")).assert_executed(201);
     assert_eq!(upstream.executions(), 2);
+
     // A stream equal to the last stream ID may have executed.
     upstream.set(|peer, stream| {
         peer.execute();
@@ -162,12 +170,14 @@ fn goaway_allows_retry_only_above_last_stream_id() {
         peer.close();
     });
     assert_unknown(&proxy, &upstream, "at the last");
+
     // Such a stream can still complete normally.
     upstream.set(|peer, stream| {
         peer.go_away(stream, NO_ERROR);
         peer.pay(stream);
     });
     proxy.send(&Req::pay("completed")).assert_executed(201);
+
     upstream.set(|peer, stream| peer.pay(stream));
     proxy.send(&Req::pay("after")).assert_executed(201);
 }
@@ -176,6 +186,7 @@ fn goaway_allows_retry_only_above_last_stream_id() {
 fn other_resets_and_disconnects_are_unknown_outcomes() {
     let upstream = FrameUpstream::start(|_, _| {});
     let proxy = proxy_builder(&upstream).start();
+
     for reason in [
         NO_ERROR,
         INTERNAL_ERROR,
@@ -189,11 +200,13 @@ fn other_resets_and_disconnects_are_unknown_outcomes() {
         });
         assert_unknown(&proxy, &upstream, &format!("reset {reason}"));
     }
+
     upstream.set(|peer, _| {
         peer.execute();
         peer.close();
     });
     assert_unknown(&proxy, &upstream, "end");
+
     // A disconnect affects every stream in flight.
     let latch = Latch::new();
     let script_latch = latch.clone();
@@ -207,6 +220,7 @@ fn other_resets_and_disconnects_are_unknown_outcomes() {
     let before = upstream.executions();
     let mut first = Req::pay("in flight 1").begin(proxy.address());
     upstream.wait_requests(upstream.requests().max(before + 1));
+
     let mut second = Req::pay("in flight 2").begin(proxy.address());
     latch.wait_for_waiters(1);
     latch.open();
@@ -226,12 +240,14 @@ fn reset_affects_only_incomplete_responses() {
         peer.reset(stream, NO_ERROR);
     });
     let proxy = proxy_builder(&upstream).start();
+
     proxy.send(&Req::pay("whole")).assert_executed(201);
     upstream.set(|peer, stream| {
         peer.execute();
         peer.head(stream, true);
     });
     proxy.send(&Req::pay("empty")).assert_executed(201);
+
     upstream.set(|peer, stream| {
         peer.execute();
         peer.head(stream, false);
@@ -241,10 +257,12 @@ fn reset_affects_only_incomplete_responses() {
     let first = proxy.send(&Req::pay("half"));
     first.assert_problem(502, "response-not-stored", "executed");
     assert_eq!(first.json()["original_status"], 201);
+
     proxy
         .send(&Req::pay("half"))
         .assert_problem(409, "response-not-stored", "executed");
     assert_eq!(upstream.executions(), 3);
+
     // After an early response, the upstream may stop the upload with `NO_ERROR` (RFC 9113 §8.1).
     let upstream = FrameUpstream::with_zero_window(|peer, stream| {
         peer.head(stream, false);
@@ -258,6 +276,7 @@ fn reset_affects_only_incomplete_responses() {
         proxy.send(&Req::pay("early")).assert_replayed(201).text(),
         "paid"
     );
+
     let unprotected = proxy.send(&Req::post("/up").body("upload"));
     assert_eq!(
         (
@@ -336,6 +355,7 @@ fn closing_upstream(handle: impl Fn(&mut TcpStream) + Send + 'static) -> String 
 #[test]
 fn failed_handshake_is_not_executed() {
     let preface = |stream: &mut TcpStream| stream.read_exact(&mut [0; 24]).unwrap_or_default();
+
     for (description, url) in [
         ("at once", closing_upstream(|_| {})),
         ("after the preface", closing_upstream(preface)),
@@ -437,6 +457,7 @@ fn outcome_when_only_request_headers_were_sent() {
             assert_eq!(upstream.requests(), 1, "{key}");
         }
     }
+
     // An early response is stored like any other.
     let upstream = FrameUpstream::with_zero_window(|peer, stream| {
         peer.execute();
@@ -461,11 +482,13 @@ fn goaway_between_two_streams_executes_each_once() {
         _ => peer.pay(stream),
     });
     let proxy = proxy_builder(&upstream).start();
+
     let mut below = Req::pay("below").begin(proxy.address());
     upstream.wait_requests(1);
     let mut above = Req::pay("above").begin(proxy.address());
     below.response().assert_executed(201);
     above.response().assert_executed(201);
+
     assert_eq!(
         (
             upstream.requests(),
@@ -482,6 +505,7 @@ fn goaway_between_two_streams_executes_each_once() {
 fn malformed_response_is_an_unknown_outcome() {
     let upstream = FrameUpstream::start(|_, _| {});
     let proxy = proxy_builder(&upstream).start();
+
     type Action = fn(&mut FrameWriter<'_>, u32);
     let cases: [(&str, Action); 7] = [
         ("no status", |peer, stream| {
@@ -530,11 +554,13 @@ fn malformed_response_is_an_unknown_outcome() {
             (502, "outcome-unknown", "unknown"),
             "{key}"
         );
+
         proxy
             .send(&Req::pay(key))
             .assert_problem(409, "outcome-unknown", "unknown");
         assert_eq!(upstream.executions(), before + 1, "{key}");
     }
+
     // An interim response is skipped.
     upstream.set(|peer, stream| {
         peer.head_with(stream, "103", &[], false);
@@ -548,6 +574,7 @@ fn malformed_response_is_an_unknown_outcome() {
 fn truncated_body_is_classified_by_status() {
     let upstream = FrameUpstream::start(|_, _| {});
     let proxy = proxy_builder(&upstream).start();
+
     // (upstream status, first `Idempotency-Status`, expected response to the retry)
     for (status, first_status, expected_retry) in [
         ("201", "executed", (409, "response-not-stored", "executed")),
@@ -617,12 +644,14 @@ fn response_after_timeout_is_stored() {
     let proxy = proxy_builder(&upstream)
         .set("upstream", "response_timeout = \"300ms\"")
         .start();
+
     proxy
         .send(&Req::pay("k1"))
         .assert_problem(504, "outcome-unknown", "in-progress");
     proxy
         .send(&Req::pay("k1"))
         .assert_problem(409, "in-progress", "in-progress");
+
     latch.open();
     proxy
         .send_until_not(&Req::pay("k1"), "in-progress")
@@ -636,6 +665,7 @@ fn http_1_upstream_receives_no_request_when_h2_is_required() {
     let proxy = Proxy::builder(&upstream)
         .set("upstream", "http = \"2\"")
         .start();
+
     proxy
         .send(&Req::pay("k1"))
         .assert_problem(502, "upstream-unreachable", "not-executed");
@@ -647,6 +677,7 @@ fn http_1_upstream_receives_no_request_when_h2_is_required() {
             .iter()
             .all(|request| ["PRI", "SM"].contains(&&*request.method))
     );
+
     let ca = TestCa::new();
     ca.issue("server", "127.0.0.1");
     let upstream = Upstream::start_tls(
@@ -660,6 +691,7 @@ fn http_1_upstream_receives_no_request_when_h2_is_required() {
         .send(&Req::pay("k1"))
         .assert_problem(502, "upstream-unreachable", "not-executed");
     assert_eq!(upstream.executions_total(), 0);
+
     // By default, ALPN selects the protocol.
     builder.start().send(&Req::pay("k1")).assert_executed(201);
 }
@@ -677,6 +709,7 @@ fn unresponsive_connection_gets_no_new_requests() {
     let proxy = proxy_builder(&upstream)
         .set("upstream", "idle_reuse = \"1s\"")
         .start();
+
     proxy.send(&Req::pay("k1")).assert_executed(201);
     let hanging = Req::pay("hangs").begin(proxy.address());
     upstream.wait_requests(2);
@@ -684,6 +717,7 @@ fn unresponsive_connection_gets_no_new_requests() {
     assert!(client.is_silent_for(Duration::from_millis(1300)));
     client.expect_usable(&Req::pay("k2")).assert_executed(201);
     client.expect_usable(&Req::pay("k3")).assert_executed(201);
+
     assert_eq!(upstream.connections(), 2);
     drop(hanging);
 }
@@ -699,10 +733,12 @@ fn upload_after_early_response_does_not_hit_header_timeout() {
     let proxy = proxy_builder(&upstream)
         .set("server", "header_timeout = \"1s\"")
         .start();
+
     let mut client = proxy.send_raw(
         "PUT /up HTTP/1.1\r\nHost: api.test\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nfirst\r\n",
     );
     assert_eq!(client.response().text(), "paid");
+
     for number in 0..15 {
         assert!(client.send(b"4\r\nmore\r\n"));
         // Count the HEADERS frame and the first chunk as well.
@@ -722,6 +758,7 @@ fn max_concurrent_streams_is_respected() {
         peer.execute();
     });
     let proxy = proxy_builder(&upstream).start();
+
     let clients: Vec<_> = (0..6)
         .map(|index| Req::pay(&format!("k{index}")).begin(proxy.address()))
         .collect();
@@ -771,7 +808,9 @@ fn request_headers_are_translated_to_h2() {
         .header("X-Hop", "1")
         .header("TE", "trailers, deflate")
         .header("Cookie", "a=1; b=2");
+
     proxy.send(&request).assert_executed(201);
+
     let mut h2 = H2Client::connect(proxy.address());
     h2.send(
         H2Client::request("GET", "/a%2Fb//c?x")
@@ -784,6 +823,7 @@ fn request_headers_are_translated_to_h2() {
         .set("upstream", "http = \"2\"")
         .set("upstream", "host = \"upstream\"")
         .start();
+
     upstream_host.send(&Req::get("/own"));
     let received = upstream.requests();
     let [pay, get, options, upstream_host] = &received[..] else {
@@ -791,6 +831,7 @@ fn request_headers_are_translated_to_h2() {
     };
     assert_eq!(pay.head.uri(), &*format!("http://{HOST}/pay"));
     assert_eq!(pay.body, br#"{"amount":1}"#);
+
     let header_values = |received: &H2Request, name: &str| -> Vec<String> {
         received
             .head
@@ -803,6 +844,7 @@ fn request_headers_are_translated_to_h2() {
     assert_eq!(header_values(pay, "te"), ["trailers"]);
     assert_eq!(header_values(pay, "cookie"), ["a=1; b=2"]);
     assert_eq!(header_values(pay, "content-length"), ["12"]);
+
     for removed in [
         "host",
         "connection",
@@ -842,11 +884,13 @@ fn grpc_is_proxied_over_tls() {
             .header("te", "trailers")
     };
     let mut call = client.start(request().header("idempotency-key", "\"k\""), false);
+
     for part in [b"one", b"two"] {
         call.body
             .send_data(Bytes::from_static(part), false)
             .unwrap();
     }
+
     let sent = HeaderMap::from_iter([("x-checksum".parse().unwrap(), "7".parse().unwrap())]);
     call.body.send_trailers(sent.clone()).unwrap();
     let response = client.finish(call).unwrap();
@@ -865,6 +909,7 @@ fn grpc_is_proxied_over_tls() {
         upstream.requests()[0].head.uri().scheme_str(),
         Some("https")
     );
+
     // A client reset propagates to the upstream.
     let mut hanging = client.start(
         H2Client::request("POST", "/hangs").header("content-type", "application/grpc"),
@@ -894,6 +939,7 @@ fn duplicates_execute_once_over_h2_and_tls() {
             ..Reply::default()
         }
     });
+
     ca.issue("server", HOST);
     let server_tls = format!(
         "tls = {{ cert = {:?}, key = {:?} }}",
@@ -907,6 +953,7 @@ fn duplicates_execute_once_over_h2_and_tls() {
         .start();
     let client = TlsClient::trusting(&ca);
     let address = proxy.address().clone();
+
     let statuses = parallel(12, |_| {
         let mut h2 = H2Client::connect_tls(&address, &client);
         let response = h2.send(H2Client::pay("k1").header("te", "trailers"), b"{}");
@@ -951,6 +998,7 @@ fn message_does_not_end_before_the_stream_does() {
             peer.data(stream, data.as_bytes(), false);
         });
         let proxy = proxy_builder(&upstream).start();
+
         let mut client = Req::pay("k1").begin(proxy.address());
         if !visible.is_empty() {
             client.next_head().unwrap();

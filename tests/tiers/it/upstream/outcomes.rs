@@ -23,9 +23,11 @@ use crate::support::{
 fn connection_closed_on_accept_has_consistent_outcome() {
     let upstream = Upstream::start(Script::on_accept(|exchange| exchange.close()));
     let proxy = Proxy::builder(&upstream).start();
+
     let first = proxy.send(&Req::pay("closed"));
     assert_eq!(first.status, 502);
     assert!(upstream.connections() <= 2, "one retry at most");
+
     upstream.set_script(Script::pay());
     let retry = proxy.send(&Req::pay("closed"));
     // The outcome depends on whether any bytes were written before the close. The retry must be
@@ -43,12 +45,14 @@ fn unprotected_request_errors_have_no_idempotency_status() {
     let proxy = Proxy::builder(&upstream)
         .set("upstream", "response_timeout = \"200ms\"")
         .start();
+
     upstream.set_script(Script::on_request(|exchange| exchange.read_to_end()));
     proxy
         .send(&Req::get("/slow"))
         .assert_unmarked_problem(504, "upstream-timeout");
     // The timeout cancels an unprotected request.
     upstream.wait_closed(0);
+
     upstream.stop();
     proxy
         .send(&Req::get("/refused"))
@@ -69,6 +73,7 @@ fn route_can_lengthen_the_response_timeout() {
         .route(route)
         .start();
     let keyed = Req::post("/report").auth("a").key("k");
+
     let mut clients = [&keyed, &Req::post("/report"), &Req::get("/report")]
         .map(|request| request.begin(proxy.address()));
     upstream.wait_requests(3);
@@ -82,10 +87,12 @@ fn route_can_lengthen_the_response_timeout() {
         clients[0].is_silent_for(Duration::from_millis(1200)),
         "`idle_timeout` must not end the wait"
     );
+
     latch.open();
     for (client, status) in clients.iter_mut().zip(["executed", "", ""]) {
         client.response().assert_marked(201, status);
     }
+
     proxy.send(&keyed).assert_replayed(201);
     assert_eq!(upstream.executions("k"), 1);
 }
@@ -96,9 +103,11 @@ fn route_can_shorten_the_response_timeout() {
     let proxy = Proxy::builder(&upstream)
         .route("name = 'all'\npath = '/{*rest}'\nresponse_timeout = '1s'")
         .start();
+
     proxy
         .send(&Req::post("/unkeyed"))
         .assert_unmarked_problem(504, "upstream-timeout");
+
     let response = proxy.send(&Req::pay("k"));
     assert_eq!(
         response
@@ -106,6 +115,7 @@ fn route_can_shorten_the_response_timeout() {
             .header("retry-after"),
         Some("1")
     );
+
     latch.open();
     proxy
         .send_until_settled(&Req::pay("k"))
@@ -124,6 +134,7 @@ fn stalled_response_body_counts_as_truncated() {
         .buffer_responses()
         .set("upstream", "response_timeout = \"1s\"")
         .start();
+
     assert_attempt_and_retry(
         &proxy,
         &upstream,
@@ -141,12 +152,14 @@ fn recorded_stream_outlives_max_execution() {
         .set("upstream", "response_timeout = \"1s\"")
         .set("upstream", "max_execution = \"1s\"")
         .start();
+
     let mut client = Req::pay("long").begin(proxy.address());
     client.read_until(b"data: 1\n\n");
     assert!(
         client.is_silent_for(Duration::from_millis(1500)),
         "max_execution must not close the stream"
     );
+
     proxy
         .send_until_not(&Req::pay("long"), "in-progress")
         .assert_problem(409, "response-not-stored", "executed");
@@ -170,6 +183,7 @@ fn trickling_response_is_aborted_at_max_execution() {
         .set("upstream", "max_execution = \"2s\"")
         .buffer_responses()
         .start();
+
     assert_attempt_and_retry(
         &proxy,
         &upstream,
@@ -192,16 +206,19 @@ fn responses_over_memory_limit_are_streamed_unstored() {
     let proxy = Proxy::builder(&upstream)
         .set("limits", "body_memory = \"1MiB\"")
         .start();
+
     let mut clients: Vec<_> = (0..6)
         .map(|index| Req::pay(&format!("k{index}")).begin(proxy.address()))
         .collect();
     upstream.wait_requests(6);
+
     latch.open();
     for client in &mut clients {
         let response = client.response();
         response.assert_executed(201);
         assert_eq!((response.body.len(), response.complete), (700_000, true));
     }
+
     drop(clients);
     for index in 0..6 {
         let key = format!("k{index}");
@@ -228,6 +245,7 @@ fn partially_written_head_is_an_unknown_outcome() {
     let proxy = Proxy::builder(&upstream)
         .set("server", "max_header_bytes = \"4MiB\"")
         .start();
+
     // Larger than the socket buffers.
     let request = Req::pay("k1").header("X-Large", &"a".repeat(2 << 20));
     for expected in [LOST, HELD] {
@@ -249,6 +267,7 @@ fn request_that_times_out_before_its_first_byte_is_written_is_not_executed() {
         .set("upstream", "response_timeout = \"1s\"")
         .set("upstream", "max_execution = \"1s\"")
         .start();
+
     // The server responds without reading, so the buffer of a reused connection fills up. A Unix
     // socket accepts a write of this size completely or not at all.
     let (mut streams, mut unread, mut key) =
@@ -282,6 +301,7 @@ fn request_that_times_out_before_its_first_byte_is_written_is_not_executed() {
                 "not-executed".to_owned(),
             )
     });
+
     drop(proxy);
     for mut stream in streams {
         let mut received = Vec::new();

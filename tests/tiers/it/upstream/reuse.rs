@@ -46,10 +46,12 @@ fn upstream_that_closes_after_each_response_without_notice_loses_nothing() {
         let proxy = Proxy::builder(&upstream)
             .set("upstream", "idle_reuse = '3s'")
             .start();
+
         parallel(8, |client| {
             pay_on_new_connections(&proxy, &upstream, &format!("before-{client}"))
         });
         proxy.wait_log_text(PAUSED);
+
         parallel(8, |client| {
             pay_on_new_connections(&proxy, &upstream, &format!("after-{client}"))
         });
@@ -82,12 +84,14 @@ fn zero_closes_every_connection() {
     let proxy = Proxy::builder(&upstream)
         .set("upstream", "idle_reuse = '0s'")
         .start();
+
     parallel(8, |client| {
         for number in 0..10 {
             pay_on_new_connections(&proxy, &upstream, &format!("k{client}-{number}"));
             proxy.send(&Req::get("/")).assert_unmarked(201);
         }
     });
+
     assert_eq!(upstream.connections(), 240);
     (0..240).for_each(|index| upstream.wait_closed(index));
 }
@@ -105,10 +109,12 @@ fn connection_is_reused_only_within_half_of_idle_reuse_or_of_the_announced_time(
         let proxy = Proxy::builder(&upstream)
             .set("upstream", &format!("idle_reuse = {idle_reuse:?}"))
             .start();
+
         proxy.send_until_reused(&upstream, Req::pay);
         assert!(proxy.connect().is_silent_for(Duration::from_millis(idle)));
         proxy.send(&Req::pay("late")).assert_executed(201);
         assert!(!upstream.last_request().is_reused);
+
         // An expired connection must not occupy one of the upstream's workers.
         (0..upstream.connections()).for_each(|index| upstream.wait_closed(index));
     }
@@ -129,17 +135,20 @@ fn request_lost_on_a_reused_connection_is_logged_and_pauses_reuse() {
                 Req::post("/pay")
             }
         };
+
         proxy
             .send_until_reused(&upstream, request)
             .1
             .assert_summary(502, problem, status);
         proxy.wait_log_text(r#"upstream.idle_reuse = \"0s\""#);
+
         for number in 0..3 {
             pay_on_new_connections(&proxy, &upstream, &format!("after-{number}"));
             // Not even one connection is kept, to gather new evidence.
             (0..upstream.connections()).for_each(|index| upstream.wait_closed(index));
         }
         assert!(proxy.connect().is_silent_for(Duration::from_millis(1200)));
+
         pay_on_new_connections(&proxy, &upstream, "later");
         assert_eq!((proxy.log_count(PAUSED), proxy.log_count(LOST)), (1, 1));
     }
@@ -149,6 +158,7 @@ fn request_lost_on_a_reused_connection_is_logged_and_pauses_reuse() {
 fn announced_closes_and_failures_of_other_kinds_do_not_pause_reuse() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
+
     let responses = [
         (
             "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 0\r\n\r\n",
@@ -174,6 +184,7 @@ fn announced_closes_and_failures_of_other_kinds_do_not_pause_reuse() {
             status
         );
     }
+
     upstream.set_script(Script::on_head(|exchange| exchange.read_to_end()));
     proxy.wait_until("an upload breaks on a reused connection", || {
         proxy.wait_for_reuse();

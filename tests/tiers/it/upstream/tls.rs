@@ -48,16 +48,19 @@ fn assert_unreachable(builder: &ProxyBuilder, upstream: &Upstream, message: &str
 fn upstream_certificate_must_be_trusted() {
     let (authority, upstream) = tls_upstream(false);
     let trusted = proxy_builder(&upstream, &ca_setting(&authority)).start();
+
     for index in 0..3 {
         let request = Req::pay(&format!("k{index}"));
         trusted.send(&request).assert_executed(201);
         trusted.send(&request).assert_replayed(201);
     }
     assert_eq!(upstream.executions_total(), 3);
+
     trusted
         .send_until_reused(&upstream, Req::pay)
         .1
         .assert_executed(201);
+
     let large = Req::pay("large").body(vec![b'x'; 900_000]);
     trusted.send(&large).assert_executed(201);
     assert_eq!(upstream.last_request().body.bytes.len(), 900_000);
@@ -72,10 +75,12 @@ fn upstream_certificate_must_be_trusted() {
         &upstream,
         "set upstream.tls.ca",
     );
+
     let upstream_host = proxy_builder(&upstream, &ca_setting(&authority))
         .set("upstream", "host = \"upstream\"")
         .start();
     upstream_host.send(&Req::pay("own")).assert_executed(201);
+
     let address = upstream.address().to_string();
     assert_eq!(
         upstream.last_request().header("host"),
@@ -86,6 +91,7 @@ fn upstream_certificate_must_be_trusted() {
 #[test]
 fn wrong_name_or_expired_certificate_is_rejected() {
     let authority = TestCa::new();
+
     authority.issue("named", "api.internal");
     authority.issue_with("expired", "127.0.0.1", |params| {
         params.not_before = date_time_ymd(2020, 1, 1);
@@ -100,6 +106,7 @@ fn wrong_name_or_expired_certificate_is_rejected() {
         &named,
         "set upstream.tls.server_name",
     );
+
     let with_server_name =
         proxy_builder(&named, &format!("{ca}, server_name = \"api.internal\"")).start();
     with_server_name.send(&Req::pay("k1")).assert_executed(201);
@@ -108,6 +115,7 @@ fn wrong_name_or_expired_certificate_is_rejected() {
         &expired,
         "check its validity period",
     );
+
     // `verify = false` is allowed, with a warning.
     let unverified = proxy_builder(&expired, "verify = false");
     let output = {
@@ -118,10 +126,12 @@ fn wrong_name_or_expired_certificate_is_rejected() {
         output.code == 0 && output.stderr.contains("impersonate the upstream"),
         "{output:?}"
     );
+
     unverified
         .start()
         .send(&Req::pay("k1"))
         .assert_executed(201);
+
     let both = proxy_builder(&expired, &format!("{ca}, verify = false"));
     assert_eq!(both.start_expecting_exit().0, 78);
 }
@@ -132,6 +142,7 @@ fn missing_or_untrusted_client_certificate_is_not_executed() {
     let client = |params: &mut rcgen::CertificateParams| {
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     };
+
     authority.issue_with("proxy", "proxy.internal", client);
     let other_ca = TestCa::new();
     other_ca.issue_with("proxy", "proxy.internal", client);
@@ -153,6 +164,7 @@ fn missing_or_untrusted_client_certificate_is_not_executed() {
         &upstream,
         "upstream.tls.cert",
     );
+
     let trusted = proxy_builder(&upstream, &client_cert_settings(&authority)).start();
     trusted.send(&Req::pay("k1")).assert_executed(201);
     trusted.send(&Req::pay("k1")).assert_replayed(201);
@@ -165,12 +177,14 @@ fn non_tls_upstream_receives_no_request() {
         exchange.send(b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\n\r\n");
         exchange.close();
     }));
+
     let url = plain.url().replace("http:", "https:");
     assert_unreachable(
         &ProxyBuilder::new(&url).set("upstream", "tls = { verify = false }"),
         &plain,
         "did not respond with TLS",
     );
+
     let silent = Upstream::start(Script::on_accept(|exchange| exchange.read_to_end()));
     let url = silent.url().replace("http:", "https:");
     let proxy = ProxyBuilder::new(&url).set(
@@ -295,11 +309,13 @@ fn websocket_uses_http_1_even_if_upstream_prefers_h2() {
         }),
     );
     let proxy = proxy_builder(&upstream, &ca_setting(&authority)).start();
+
     let upgrade = Req::get("/chat")
         .header("Connection", "Upgrade")
         .header("Upgrade", "websocket");
     let mut client = upgrade.begin(proxy.address());
     assert!(client.next_head().unwrap().start_line.contains(" 101 "));
+
     client.send(b"hello");
     assert_eq!(client.read_exactly(5), b"hello");
 }
@@ -310,9 +326,11 @@ fn reload_rereads_upstream_ca() {
     let builder = proxy_builder(&upstream, "ca = \"ca.crt\"");
     std::fs::copy(TestCa::new().path("ca.crt"), builder.dir().join("ca.crt")).unwrap();
     let proxy = builder.start();
+
     proxy
         .send(&Req::pay("k1"))
         .assert_problem(502, "upstream-unreachable", "not-executed");
+
     std::fs::copy(authority.path("ca.crt"), proxy.config.dir().join("ca.crt")).unwrap();
     proxy.sighup();
     proxy.wait_event("reloaded");

@@ -12,6 +12,7 @@ use crate::support::{
 #[test]
 fn abandoned_event_stream_is_closed_and_does_not_block_the_pool() {
     let disconnects = ["end", "reset", "a byte, and the end", "a byte, and a reset"];
+
     parallel(disconnects.len(), |index| {
         let disconnect = disconnects[index];
         let upstream = Upstream::start(Script::on_request(|exchange| {
@@ -28,6 +29,7 @@ fn abandoned_event_stream_is_closed_and_does_not_block_the_pool() {
             .set("upstream", "response_timeout = \"3s\"")
             .set("upstream", "max_execution = \"3s\"")
             .start();
+
         let mut client = Req::post("/events")
             .key("k1")
             .auth("alice")
@@ -39,9 +41,11 @@ fn abandoned_event_stream_is_closed_and_does_not_block_the_pool() {
             !upstream.is_closed(0),
             "{disconnect}: closed while the client was still connected"
         );
+
         // The proxy leaves this pipelined byte unread during the response, but must still detect
         // the disconnect.
         assert!(!disconnect.contains("byte") || client.send(b"G"));
+
         if disconnect.contains("reset") {
             client.reset()
         } else {
@@ -49,6 +53,7 @@ fn abandoned_event_stream_is_closed_and_does_not_block_the_pool() {
         }
         upstream.wait_closed(0);
         proxy.send(&Req::pay("k3")).assert_executed(201);
+
         let mut client = proxy.send_raw([&Req::get("/events").bytes(), &b"G"[..]].concat());
         client.read_until(b"hello");
         drop(client);
@@ -73,6 +78,7 @@ fn abandoned_large_response_is_drained() {
         .set("upstream", "max_execution = \"1s\"")
         .defaults("max_response_body = \"1KiB\"")
         .start();
+
     let mut clients: Vec<_> = ["k1", "k2", "k3"]
         .map(|key| Req::pay(key).begin(proxy.address()))
         .into();

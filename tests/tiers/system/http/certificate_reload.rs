@@ -16,6 +16,7 @@ fn certificate_reload_under_load_fails_no_request() {
     let ca = TestCa::new();
     let upstream = Upstream::payments();
     let proxy = tls_proxy(&ca, &upstream, "").start();
+
     let client = TlsClient::trusting(&ca);
     let (stop, failed, served) = (
         AtomicBool::new(false),
@@ -29,6 +30,7 @@ fn certificate_reload_under_load_fails_no_request() {
             failed.fetch_add(1, SeqCst)
         }
     };
+
     std::thread::scope(|scope| {
         for worker in 0..4 {
             let (client, proxy, stop, record_result) = (&client, &proxy, &stop, &record_result);
@@ -97,6 +99,7 @@ fn symlink_swap_reloads_certificate() {
             .unwrap();
         }
     };
+
     folder("..one", "one");
     folder("..two", "two");
     let link = |to: &str, from: &Path| std::os::unix::fs::symlink(to, from).unwrap();
@@ -106,6 +109,7 @@ fn symlink_swap_reloads_certificate() {
         link(&format!("..data/{file}"), &builder.dir().join(file));
     }
     let proxy = builder.start();
+
     let client = TlsClient::trusting(&ca);
     let before = client.server_cert(proxy.address());
     link("..two", &builder.dir().join("..new"));
@@ -121,6 +125,7 @@ fn invalid_certificate_files_are_logged_and_ignored() {
     let ca = TestCa::new();
     let upstream = Upstream::payments();
     let proxy = tls_proxy(&ca, &upstream, "").start();
+
     let client = TlsClient::trusting(&ca);
     let before = client.server_cert(proxy.address());
     let cert = proxy.config.dir().join("tls.crt");
@@ -133,6 +138,7 @@ fn invalid_certificate_files_are_logged_and_ignored() {
         }
     };
     proxy.wait_log("the mismatched key", reload_failure("tls.key"));
+
     std::fs::write(&cert, "hello").unwrap();
     proxy.wait_log(
         "the invalid certificate",
@@ -140,10 +146,12 @@ fn invalid_certificate_files_are_logged_and_ignored() {
     );
     std::fs::remove_file(&cert).unwrap();
     proxy.wait_log("the missing file", reload_failure("cannot read the file"));
+
     // A SIGHUP reload fails entirely.
     proxy.sighup();
     proxy.wait_log_text("not reloaded: the file is not valid");
     assert_eq!(client.server_cert(proxy.address()), before);
+
     client
         .send(proxy.address(), &Req::pay("k1"))
         .assert_executed(201);

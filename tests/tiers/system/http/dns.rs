@@ -109,6 +109,7 @@ fn http1_requests_follow_dns() {
             .iter()
             .all(|upstream| upstream.last_request().is_reused)
     };
+
     follows_dns(
         "1.1",
         upstreams.each_ref().map(Upstream::url),

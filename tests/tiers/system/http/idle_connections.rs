@@ -56,11 +56,13 @@ fn parked_tls_connection_serves_next_request() {
 fn partial_pipelined_request_survives_idle_period() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
+
     let second = Req::pay("k2").bytes();
     let (start, rest) = second.split_at(40);
     let mut client = proxy.send_raw([&Req::pay("k1").bytes(), start].concat());
     client.response().assert_executed(201);
     assert!(client.is_silent_for(PARK_WAIT));
+
     client.send(rest);
     client.response().assert_executed(201);
     assert_eq!(
@@ -75,6 +77,7 @@ fn trailing_crlf_does_not_start_header_timeout() {
     let proxy = Proxy::builder(&upstream)
         .set("server", "header_timeout = \"1s\"")
         .start();
+
     let mut client = proxy.send_raw([&Req::pay("k1").bytes(), &b"\r\n"[..]].concat());
     client.response().assert_executed(201);
     assert!(
@@ -82,6 +85,7 @@ fn trailing_crlf_does_not_start_header_timeout() {
         "only idle_timeout should close the connection"
     );
     client.expect_usable(&Req::pay("k1")).assert_replayed(201);
+
     // Send the CRLF separately, both before and after the connection is parked.
     for _ in 0..2 {
         client.send(b"\r\n");
@@ -89,6 +93,7 @@ fn trailing_crlf_does_not_start_header_timeout() {
         client.expect_usable(&Req::pay("k1")).assert_replayed(201);
     }
     assert!(client.is_silent_for(PARK_WAIT));
+
     client.send(b"\r\n");
     assert!(client.is_silent_for(PARK_WAIT));
     client.expect_usable(&Req::pay("k1")).assert_replayed(201);

@@ -45,16 +45,19 @@ fn start_proxy(upstream: &Upstream) -> Proxy {
 fn idle_timeout_does_not_truncate_pending_response() {
     let upstream = large_response_upstream();
     let proxy = start_proxy(&upstream);
+
     let mut slow = Req::pay("k1").begin(proxy.address());
     proxy.wait_log("the request", |event| {
         event["message"] == "request" && event["outcome"] == "executed"
     });
+
     // Use a second connection as a clock: once it times out, `idle_timeout` has also passed for the
     // slow one.
     let mut idle = proxy.connect();
     idle.send(&Req::new("TRACE", "/").bytes());
     assert_eq!(idle.response().status, 405);
     idle.expect_closed();
+
     let response = slow.response();
     assert_eq!((response.status, response.body.len()), (201, LARGE));
 }
@@ -63,10 +66,12 @@ fn idle_timeout_does_not_truncate_pending_response() {
 fn shutdown_waits_for_slow_reader() {
     let upstream = large_response_upstream();
     let mut proxy = start_proxy(&upstream);
+
     let mut slow = Req::pay("k1").begin(proxy.address());
     proxy.wait_log("the request", |event| {
         event["message"] == "request" && event["outcome"] == "executed"
     });
+
     proxy.sigterm();
     proxy.wait_until("the listener is closed", || {
         proxy.address().connect().is_err()
@@ -118,11 +123,13 @@ fn slow_but_steady_reader_is_not_disconnected() {
     );
     let large = format!("/{LARGE}");
     let is_complete = |response: &Response| response.complete && response.body.len() == LARGE;
+
     // Wait for each request to arrive before adding load, which could delay it beyond
     // `idle_timeout`.
     let mut tls_reader = TlsClient::trusting(&ca).connect(&throttled_relay(&tls));
     tls_reader.send(&Req::get(&large).bytes());
     upstream.wait_requests(1);
+
     let mut plain_reader = Req::get(&large).begin(&throttled_relay(&plain));
     upstream.wait_requests(2);
     std::thread::scope(|scope| {
@@ -153,6 +160,7 @@ fn stalled_reader_is_disconnected() {
         .set("server", "idle_timeout = \"300ms\"")
         .start();
     let before = proxy.descriptors();
+
     // The responses exceed the socket buffers, so the proxy's writes block.
     let _streamed = Req::get("/large").begin(proxy.address());
     upstream.wait_requests(1);
@@ -161,6 +169,7 @@ fn stalled_reader_is_disconnected() {
     proxy.wait_until("both connections are closed", || {
         proxy.descriptors() <= before + 1
     });
+
     // The execution is still recorded.
     proxy
         .send(&Req::pay("k1"))
@@ -186,10 +195,12 @@ fn stalled_h2_stream_is_reset_without_affecting_others() {
             .set("server", "idle_timeout = \"300ms\"")
             .start();
         let mut client = H2Client::connect_with_window(proxy.address(), window);
+
         // This stream stays open throughout and must survive.
         let other = client.start(H2Client::request("GET", "/held"), true);
         let streamed = client.start(H2Client::request("GET", "/large"), true);
         let mut protected = client.start(H2Client::pay("k1"), false);
+
         protected
             .body
             .send_data(Bytes::from_static(b"{}"), true)
@@ -198,8 +209,10 @@ fn stalled_h2_stream_is_reset_without_affecting_others() {
             let (bytes_read, reset) = client.read_without_window_updates(stream);
             assert_eq!((bytes_read, reset), (window as usize, Some(Reason::CANCEL)));
         }
+
         latch.open();
         assert_eq!(client.finish(other).unwrap().status, 200);
+
         // The response was stored despite the reset.
         let mut retry_client = H2Client::connect(proxy.address());
         let replay = retry_client.send(H2Client::pay("k1"), b"{}");

@@ -20,6 +20,7 @@ fn duplicates_across_two_instances_execute_once() {
     let redis = RedisServer::start();
     let (upstream, latch) = Upstream::with_latch();
     let proxies = [0, 1].map(|_| Proxy::builder(&upstream).store(&redis.url()).start());
+
     /// Counts of executed and rejected requests.
     type Round = (usize, usize);
     let rounds: Arc<Vec<Watched<Round>>> =
@@ -68,6 +69,7 @@ fn duplicates_across_two_instances_execute_once() {
         replays
     });
     assert_eq!(replays.iter().sum::<usize>(), ROUNDS);
+
     for round in rounds.iter() {
         assert_eq!(*round.lock(), (1, CLIENTS - 1));
     }

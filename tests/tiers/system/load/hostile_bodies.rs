@@ -61,6 +61,7 @@ fn fingerprints_need_bounded_memory() {
 #[test]
 fn key_is_found_in_bounded_memory() {
     let field = "--b\r\nContent-Disposition: form-data; name=";
+
     let (file, key) = (
         format!("{field}file\r\n\r\n"),
         format!("\r\n{field}id\r\n\r\nKEY\r\n--b--"),

@@ -22,9 +22,11 @@ fn listing_returns_each_record_once_during_concurrent_inserts() {
             }
         });
     };
+
     fill(0, 3000);
     let before: BTreeSet<String> = completed_ids(&proxy).into_iter().collect();
     assert_eq!(before.len(), 3000);
+
     let listed = std::thread::scope(|scope| {
         let adding = scope.spawn(|| fill(3000, 3400));
         let mut lists = Vec::new();

@@ -68,6 +68,7 @@ fn gigabyte_upload_to_slow_upstream() {
         exchange.respond(200, &[], b"thanks");
     }));
     let proxy = Proxy::builder(&upstream).start();
+
     let mut client = proxy.connect();
     client.send(
         &Req::new("PUT", "/up")
@@ -80,6 +81,7 @@ fn gigabyte_upload_to_slow_upstream() {
         written < 64 * MIB,
         "the proxy accepted {written} bytes while the upstream was not reading"
     );
+
     slow.open();
     assert!(write_filler(socket, GIB - written));
     assert_eq!(client.response().text(), "thanks");
@@ -106,6 +108,7 @@ fn slow_but_steady_upstream_does_not_time_out() {
     let proxy = Proxy::builder(&upstream)
         .set("upstream", "response_timeout = \"3s\"")
         .start();
+
     let upload = Req::new("PUT", "/up").body(vec![b'x'; LENGTH]);
     assert_eq!(proxy.send(&upload).text(), "thanks");
 }
@@ -118,9 +121,11 @@ fn gigabyte_download_to_slow_client() {
         write_filler(socket, GIB);
     }));
     let proxy = Proxy::builder(&upstream).start();
+
     let mut client = Req::get("/down").begin(proxy.address());
     let (head, _) = client.final_head().unwrap();
     assert_eq!(head.value("content-length"), Some(GIB.to_string().as_str()));
+
     // Delay reading until the buffers are full.
     let mut last = 0;
     proxy.wait_until("memory use stops growing", || {
@@ -148,11 +153,13 @@ fn large_protected_response_is_streamed() {
         write_filler(socket, SIZE);
     }));
     let proxy = Proxy::builder(&upstream).start();
+
     let mut client = Req::pay("k1").begin(proxy.address());
     let (head, _) = client.final_head().unwrap();
     assert_eq!(head.value("idempotency-status"), Some("executed"));
     let (buffered, socket) = client.raw_socket();
     assert_eq!(read_and_discard(socket, buffered.len(), SIZE), SIZE);
+
     proxy
         .send(&Req::pay("k1"))
         .assert_problem(409, "response-not-stored", "executed");
@@ -178,6 +185,7 @@ fn slow_reader_does_not_block_other_clients() {
         }
     }));
     let proxy = Proxy::builder(&upstream).start();
+
     let mut slow = Req::get("/large").begin(proxy.address());
     slow.final_head().unwrap();
     for index in 0..20 {
@@ -185,6 +193,7 @@ fn slow_reader_does_not_block_other_clients() {
             .send(&Req::pay(&format!("k{index}")))
             .assert_executed(201);
     }
+
     let (buffered, socket) = slow.raw_socket();
     assert_eq!(read_and_discard(socket, buffered.len(), 64 * MIB), 64 * MIB);
 }

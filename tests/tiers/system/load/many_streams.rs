@@ -106,10 +106,12 @@ fn burst_of_500_requests_is_admitted() {
     // One route can use three quarters of the limit.
     let builder = Proxy::builder(&upstream).set("upstream", "max_connections = 667");
     let proxy = builder.route("name = 'pay'\npath = '/pay'").start();
+
     let clients: Vec<_> = (0..500)
         .map(|number| Req::pay(&format!("k{number}")).begin(proxy.address()))
         .collect();
     latch.wait_for_waiters(500);
+
     latch.open();
     for mut client in clients {
         client.response().assert_executed(201);

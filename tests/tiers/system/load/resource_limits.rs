@@ -27,9 +27,11 @@ fn responses_hold_body_memory_until_delivered() {
         .defaults("lease = \"30s\"")
         .defaults("max_response_body = \"20MiB\"")
         .start();
+
     let mut first = Req::pay("large").begin(proxy.address());
     first.next_head().unwrap();
     assert!(body_memory(&proxy) >= LARGE as f64);
+
     first.read_exactly(LARGE);
     proxy.wait_until("body memory is released", || body_memory(&proxy) == 0.0);
     let mut slow = Req::pay("large").begin(proxy.address());
@@ -47,8 +49,10 @@ fn accept_backs_off_and_recovers_when_out_of_descriptors() {
     let proxy = Proxy::builder(&upstream)
         .set("server", "max_connections = 10000")
         .start();
+
     proxy.limit_descriptors(64);
     proxy.send(&Req::pay("before")).assert_executed(201);
+
     let idle_descriptors = proxy.descriptors();
     let connections: Vec<_> = (0..200).map(|_| proxy.connect()).collect();
     proxy.wait_log_text("failed to accept a connection");
@@ -60,14 +64,17 @@ fn accept_backs_off_and_recovers_when_out_of_descriptors() {
         busy < 0.5,
         "the accept loop is spinning: {busy:.2} cores used"
     );
+
     let warnings = proxy.log_count("failed to accept a connection");
     assert!(warnings < 5, "the warning was logged {warnings} times");
+
     drop(connections);
     proxy.send(&Req::pay("before")).assert_replayed(201);
     // An execution also needs a descriptor for the upstream.
     proxy.wait_until("the descriptors are closed", || {
         proxy.descriptors() <= idle_descriptors
     });
+
     proxy.send(&Req::pay("after")).assert_executed(201);
     assert_eq!(upstream.executions_total(), 2);
 }
@@ -84,6 +91,7 @@ fn unread_large_response_is_not_buffered() {
         .defaults("max_response_body = \"64KiB\"")
         .start();
     let before = proxy.peak_memory();
+
     let clients: Vec<_> = (0..40)
         .map(|index| {
             let mut client = Req::pay(&format!("k{index}")).begin(proxy.address());

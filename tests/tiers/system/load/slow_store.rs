@@ -36,14 +36,17 @@ fn request_counts_towards_max_connections_until_its_outcome_is_stored() {
     let relay = FaultRelay::start(redis.address());
     let builder = proxy_behind(&relay, &upstream).set("upstream", "max_connections = 1");
     let proxy = builder.set("upstream", "connect_timeout = \"1s\"").start();
+
     relay.hold_at(PART_OF_BODY);
     let mut first = Req::pay("first").begin(proxy.address());
     relay.wait_held();
     proxy
         .send(&Req::pay("second"))
         .assert_problem(503, "overloaded", "not-executed");
+
     relay.restore();
     first.response().assert_executed(201);
+
     proxy.send(&Req::pay("second")).assert_executed(201);
     assert_eq!(
         ["first", "second"].map(|key| upstream.executions(key)),
@@ -59,6 +62,7 @@ fn responses_that_wait_for_redis_are_not_copied() {
     let proxy = proxy_behind(&relay, &upstream).start();
     let idle = proxy.peak_memory();
     let request = |number| Req::pay(&format!("k{number}"));
+
     relay.hold_at(PART_OF_BODY);
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -71,12 +75,14 @@ fn responses_that_wait_for_redis_are_not_copied() {
         });
         relay.restore();
     });
+
     let growth = proxy.peak_memory() - idle;
     assert!(
         growth < (2 * REQUESTS * LARGE) as u64,
         "{} MiB",
         growth >> 20
     );
+
     for number in 0..REQUESTS {
         assert_eq!(
             proxy.send(&request(number)).assert_replayed(201).body.len(),
@@ -102,12 +108,14 @@ fn leases_are_renewed_while_outcomes_queue_for_a_slow_link() {
         .store(&format!("redis://{}", relay.address()))
         .start();
     let other = builder.store(&redis.url()).start();
+
     relay.throttle_requests(8_000_000);
     let request = |number| Req::pay(&format!("k{number}"));
     let statuses = parallel(REQUESTS, |number| {
         proxy.send(&request(number)).idempotency_status().to_owned()
     });
     assert!(statuses.iter().any(|status| status == "unrecorded"));
+
     let is_stored = |number| {
         let retry = other.send(&request(number));
         if !retry.is_replay() {
@@ -143,6 +151,7 @@ fn pending_write_shares_its_body_with_the_unread_response() {
     let mut client = H2Client::connect_with_window(proxy.address(), 0);
     let stream = client.start(H2Client::pay("k"), true);
     latch.wait_for_waiters(1);
+
     redis.command(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
     latch.open();
     let _unread = client.skip_head(stream);
@@ -156,6 +165,7 @@ fn pending_write_shares_its_body_with_the_unread_response() {
 #[test]
 fn writes_that_are_retried_in_the_background_count_against_the_budget() {
     const HEADER_BYTES: usize = 50_000;
+
     for (status, counted, retry) in [(204, HEADER_BYTES, "replayed"), (429, 16 << 10, "released")] {
         let (redis, latch) = (RedisServer::start(), Latch::new());
         let script_latch = latch.clone();
@@ -165,12 +175,14 @@ fn writes_that_are_retried_in_the_background_count_against_the_budget() {
             exchange.respond(status, &[("Link", &"x".repeat(HEADER_BYTES))], b"");
         }));
         let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
+
         let mut client = Req::pay("k").begin(proxy.address());
         latch.wait_for_waiters(1);
         redis.command(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
         latch.open();
         client.response().assert_marked(status, "unrecorded");
         assert!(body_memory(&proxy) >= counted as f64);
+
         redis.command(&["CONFIG", "SET", "min-replicas-to-write", "0"]);
         proxy.wait_until("body memory is released", || body_memory(&proxy) == 0.0);
         proxy

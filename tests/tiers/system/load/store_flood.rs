@@ -203,10 +203,12 @@ fn requests_admitted_to_an_empty_store_cannot_fill_it() {
         .route(PAY_ROUTE)
         .start();
     let bystander = Bystander::start(&[proxy.address()]);
+
     let clients: Vec<_> = (0..200)
         .map(|index| flood_request("/held?200", index).begin(proxy.address()))
         .collect();
     latch.wait_for_waiters(clients.len());
+
     latch.open();
     for mut client in clients {
         assert_eq!(
@@ -220,6 +222,7 @@ fn requests_admitted_to_an_empty_store_cannot_fill_it() {
 #[test]
 fn without_enforcing_routes_the_whole_store_is_usable() {
     let upstream = upstream(&Latch::new());
+
     let shadow_route = "name = \"trial\"\npath = \"/trial\"\nmode = \"shadow\"";
     for builder in [
         embedded(&upstream, "2MiB"),

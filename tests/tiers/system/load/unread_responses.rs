@@ -262,10 +262,12 @@ fn large_headers_with_a_small_body_are_shed() {
 fn shedding_a_stream_keeps_its_connection_open() {
     let upstream = upstream();
     let proxy = start_proxy(&Backend::Embedded, &upstream, 16);
+
     let mut client = H2Client::connect_with_window(proxy.address(), 1000);
     proxy
         .send(&request(&plain(SMALL), "unread"))
         .assert_executed(201);
+
     let oldest = client.start(h2_request(&plain(SMALL), "unread"), true);
     let mut unread = Vec::new();
     for number in 0..190 {
@@ -304,10 +306,12 @@ fn reading_client_and_quiet_event_stream_are_not_shed() {
         }
     }));
     let proxy = start_proxy(&Backend::Embedded, &upstream, 32);
+
     let mut events = read_head(&proxy, &request("/events", "events"));
     proxy.wait_until("the event stream is waiting", || {
         body_memory(&proxy) > 100_000.0
     });
+
     events.read_exactly(STREAMED);
     events.read_until(b"first");
     let mut download = read_head(&proxy, &request("/download", "download"));
@@ -348,6 +352,7 @@ fn close_delimited_response_on_a_unix_socket_is_not_shed() {
     let http10 = String::from_utf8(request("/", "old").bytes())
         .unwrap()
         .replace("HTTP/1.1", "HTTP/1.0");
+
     let mut oldest = proxy.send_raw(http10);
     oldest.next_head().unwrap();
     let _unread: Vec<_> = (0..30)

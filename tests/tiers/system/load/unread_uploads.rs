@@ -18,18 +18,21 @@ fn upstream_that_does_not_read_is_504() {
         exchange.read_body();
         exchange.pay();
     }));
+
     // The body must exceed the socket buffers.
     let proxy = Proxy::builder(&upstream)
         .set("upstream", "response_timeout = \"300ms\"")
         .defaults("max_request_body = \"32MiB\"")
         .start();
     let request = Req::pay("unread").body(vec![b'x'; 24 << 20]);
+
     proxy
         .send(&request)
         .assert_problem(504, "outcome-unknown", "in-progress");
     proxy
         .send(&request)
         .assert_problem(409, "in-progress", "in-progress");
+
     latch.open();
     proxy
         .send_until_not(&request, "in-progress")
@@ -47,6 +50,7 @@ fn early_response_is_stored() {
     let proxy = Proxy::builder(&upstream)
         .defaults("max_request_body = \"32MiB\"")
         .start();
+
     let request = Req::pay("early").body(vec![b'x'; 8 << 20]);
     for status in ["executed", "replayed"] {
         let response = proxy.send(&request);
@@ -54,6 +58,7 @@ fn early_response_is_stored() {
         assert_eq!(response.text(), "early");
     }
     assert_eq!(upstream.executions("early"), 1);
+
     // The connection must not be reused, because its request body may be unfinished.
     upstream.set_script(Script::pay());
     proxy.send(&Req::pay("after")).assert_executed(201);
@@ -87,9 +92,11 @@ fn upload_continues_after_early_response() {
         .start();
     let request = Req::pay("k1").body(vec![b'x'; LARGE]);
     proxy.wait_for_reuse();
+
     proxy.send(&request).assert_executed(202);
     let first = upstream.last_request().connection;
     proxy.send(&request).assert_replayed(202);
+
     latch.open();
     upstream.wait_executions(1);
     // The upstream may still be processing, so the connection stays open but is not reused.
@@ -103,9 +110,11 @@ fn shutdown_waits_for_upload_after_early_response() {
     let mut proxy = Proxy::builder(&upstream)
         .defaults("max_request_body = \"32MiB\"")
         .start();
+
     proxy
         .send(&Req::pay("k1").body(vec![b'x'; LARGE]))
         .assert_executed(202);
+
     proxy.sigterm();
     proxy.wait_until("the listener is closed", || {
         proxy.address().connect().is_err()

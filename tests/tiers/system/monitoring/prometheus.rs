@@ -211,6 +211,7 @@ impl Drop for Prometheus {
 fn alert_rules_are_valid_and_each_is_tested() {
     let messages = promtool(&["check", "rules", ALERTS]);
     assert!(messages.contains("SUCCESS"), "{messages}");
+
     promtool(&["test", "rules", ALERTS_TEST]);
     let tests = yaml(ALERTS_TEST);
     let cases: Vec<&Value> = tests["tests"]

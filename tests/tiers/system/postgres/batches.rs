@@ -13,6 +13,7 @@ fn concurrent_writes_share_commits_and_four_connections() {
     let proxy = proxy(&upstream, &postgres.url())
         .set("store", "timeout = \"5s\"")
         .start();
+
     // Notes the transaction of each write, and makes the first ones wait until the gate is opened.
     postgres.sql(
         "CREATE TABLE writes (transaction xid8); CREATE TABLE gate (); \
@@ -32,6 +33,7 @@ fn concurrent_writes_share_commits_and_four_connections() {
         "SELECT count(*) > 0 FROM pg_stat_activity WHERE wait_event = 'PgSleep'",
         "t",
     );
+
     postgres.sql("INSERT INTO gate DEFAULT VALUES");
     for mut client in clients {
         client.response().assert_executed(201);
@@ -54,9 +56,11 @@ fn locked_and_failing_rows_affect_only_their_own_requests() {
     let proxy = proxy(&upstream, &postgres.url())
         .route("name = \"bad\"\npath = \"/bad\"")
         .start();
+
     for key in 0..BAD {
         expect_service(&proxy, &upstream, &format!("locked-{key}"));
     }
+
     // The rows have expired, so a new claim must replace them.
     postgres
         .sql("UPDATE oncegate.records SET expires_at = now(), tombstones_expire_at = 'infinity'");
@@ -82,6 +86,7 @@ fn locked_and_failing_rows_affect_only_their_own_requests() {
         }
     });
     assert_eq!(upstream.executions_total(), BAD + BAD * 20);
+
     drop(lock);
     proxy.send(&Req::pay("locked-0")).assert_executed(201);
 }
@@ -92,6 +97,7 @@ fn replays_work_among_the_claims_that_a_read_only_database_refuses() {
     let proxy = proxy(&upstream, &postgres.url())
         .set("store", "timeout = \"5s\"")
         .start();
+
     expect_service(&proxy, &upstream, "old");
     postgres.sql("ALTER DATABASE app SET default_transaction_read_only = on");
     postgres.terminate_sessions();
@@ -111,8 +117,10 @@ fn reads_of_duplicates_leave_connections_for_writes() {
         .defaults("lease = \"10m\"");
     let proxy = builder.route("name = \"slow\"\npath = \"/slow\"").start();
     let slow = Req::post("/slow").auth("a").key("slow");
+
     let mut first = slow.begin(proxy.address());
     upstream.wait_requests(1);
+
     // Makes every read wait until the gate is opened.
     postgres.sql(
         "CREATE TABLE gate (); GRANT ALL ON gate TO app;
@@ -129,18 +137,21 @@ fn reads_of_duplicates_leave_connections_for_writes() {
         "SELECT count(*) >= 2 FROM pg_stat_activity WHERE wait_event = 'PgSleep'",
         "t",
     );
+
     upstream.set_script(Script::pay());
     for key in 0..20 {
         proxy
             .send(&Req::pay(&format!("k{key}")))
             .assert_executed(201);
     }
+
     postgres.sql("INSERT INTO gate DEFAULT VALUES");
     for mut duplicate in duplicates {
         duplicate
             .response()
             .assert_problem(409, "in-progress", "in-progress");
     }
+
     latch.open();
     first.response().assert_executed(201);
     assert_eq!(upstream.executions_total(), 21);

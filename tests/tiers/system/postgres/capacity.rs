@@ -60,6 +60,7 @@ fn estimate_follows_a_mix_of_sizes_and_their_expiry() {
     let proxy = proxy(&upstream, &postgres.url())
         .set("store", "max_size = \"38MiB\"")
         .start();
+
     // With their columns and index entries, the small records take 10 MB, and so do the large ones.
     postgres.sql(
         "INSERT INTO oncegate.records (namespace, id, state, written_at, expires_at, record)
@@ -68,6 +69,7 @@ fn estimate_follows_a_mix_of_sizes_and_their_expiry() {
          FROM generate_series(1, 10010) n",
     );
     proxy.wait_until("both are counted", || (0.45..0.55).contains(&usage(&proxy)));
+
     postgres.sql("UPDATE oncegate.records SET expires_at = now() WHERE length(record) > 650");
     proxy.wait_until("the small ones remain", || {
         (0.2..0.3).contains(&usage(&proxy))

@@ -49,10 +49,12 @@ fn expect_like_psql(
 #[test]
 fn urls_are_read_like_psql() {
     let postgres = PostgresServer::start();
+
     postgres.sql("CREATE ROLE secured LOGIN IN ROLE app PASSWORD 'a?b#c:d'");
     let (port, dir) = (postgres.port(), postgres.dir().display().to_string());
     let cloud_sql = format!("{dir}/shop:europe-west1:5");
     std::os::unix::fs::symlink(&dir, &cloud_sql).unwrap();
+
     for url in [
         format!("postgresql:///app?user=app&host={dir}&port={port}"),
         format!("postgres://app@/app?host={cloud_sql}&port={port}&sslmode=verify-full"),
@@ -183,11 +185,13 @@ fn doctor_warns_about_an_unverified_remote_server() {
         config.write();
         doctor(&config.file()).1
     };
+
     assert!(
         diagnose("127.0.0.1")
             .iter()
             .all(|row| row["check"] != "store tls")
     );
+
     // This is not a loopback address, but Linux connects it to one.
     assert_eq!(check_status(&diagnose("0.0.0.0"), "store tls"), "warn");
 }
@@ -328,6 +332,7 @@ fn duplicates_execute_once_through_pgbouncer_at_any_default_isolation_level() {
         let pooler = PgBouncer::start(&postgres);
         let config = || proxy(&upstream, &pooler.url()).set("store", "timeout = \"2s\"");
         let proxies = parallel(2, |_| config().defaults("in_flight = \"wait\"").start());
+
         let responses = parallel(32, |client| {
             proxies[client % 2].send(&Req::pay(&format!("k{}", client / 8)))
         });

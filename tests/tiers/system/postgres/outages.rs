@@ -99,7 +99,9 @@ fn known_key_is_replayed_and_new_key_is_not_bypassed_while_writes_fail() {
         let proxy = proxy(&upstream, &postgres.url())
             .defaults("store_down = \"bypass\"")
             .start();
+
         expect_service(&proxy, &upstream, "k1");
+
         postgres.sql(fault);
         postgres.terminate_sessions();
         proxy
@@ -123,6 +125,7 @@ fn server_that_refuses_connections_is_bypassed_only_once_it_is_down() {
     let proxy = proxy(&upstream, &url)
         .defaults("store_down = \"bypass\"")
         .start();
+
     expect_service(&proxy, &upstream, "known");
     for (fault, logged, repair) in [
         ("NOLOGIN", "not permitted to log in", "LOGIN"),
@@ -149,9 +152,11 @@ fn server_that_refuses_connections_is_bypassed_only_once_it_is_down() {
                 .assert_problem(503, "store-unavailable", "not-executed");
         }
         assert_eq!(upstream.executions_total(), 1, "{fault}");
+
         postgres.sql(&format!("ALTER ROLE app {repair}"));
         expect_service(&proxy, &upstream, "known");
     }
+
     postgres.kill();
     proxy
         .send_until_settled(&Req::pay("new"))
@@ -166,6 +171,7 @@ fn exhausted_connections_do_not_cause_a_bypass_while_one_is_open() {
     let proxy = proxy(&upstream, &postgres.url())
         .defaults("store_down = \"bypass\"")
         .start();
+
     expect_service(&proxy, &upstream, "k1");
     for response in parallel(24, |_| proxy.send(&Req::pay("k1"))) {
         assert!(
@@ -182,6 +188,7 @@ fn lost_replies_are_recovered_with_the_same_token() {
     let (postgres, upstream) = (PostgresServer::start(), Upstream::payments());
     let relay = FaultRelay::start(postgres.address());
     let proxy = proxy(&upstream, &postgres::url(&[relay.address().port()])).start();
+
     for (lost, (key, write)) in [("k1", postgres::CLAIM), ("k2", postgres::OUTCOME)]
         .into_iter()
         .enumerate()

@@ -118,6 +118,7 @@ fn absent_standby_stops_new_keys_without_using_up_the_servers_connections() {
         .set("store", "timeout = \"250ms\"")
         .defaults("lease = \"5s\"")
         .start();
+
     expect_service(&proxy, &upstream, "before");
     standby.kill();
     proxy.wait_not_ready();
@@ -126,14 +127,17 @@ fn absent_standby_stops_new_keys_without_using_up_the_servers_connections() {
             expect_unavailable(&proxy, &upstream, &format!("k{round}-{client}"))
         });
     }
+
     primary.wait_for(
         "SELECT count(*) <= 4 FROM pg_stat_activity WHERE usename = 'app'",
         "t",
     );
+
     assert_eq!(
         check_status(&doctor(&proxy.config.file()).1, "store"),
         "fail"
     );
+
     standby.restart();
     // The refused claims did commit on the primary, and are released.
     for key in ["before", "after", "k0-0", "k3-7"] {
@@ -152,8 +156,10 @@ fn records_survive_promotion_while_the_old_primary_hangs() {
     let proxy = proxy(&upstream, &url)
         .set("store", "timeout = \"500ms\"")
         .start();
+
     latch.release_one();
     expect_service(&proxy, &upstream, "before");
+
     let mut running = Req::pay("running").begin(proxy.address());
     upstream.wait_requests(2);
     primary.pause();

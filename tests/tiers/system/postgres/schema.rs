@@ -29,6 +29,7 @@ fn instances_that_start_together_share_one_schema() {
     );
     let url = postgres.url() + "?connect_timeout=30";
     let proxies = parallel(4, |_| proxy(&upstream, &url).start());
+
     proxies[0].send(&Req::pay("k1")).assert_executed(201);
     for proxy in &proxies {
         proxy.send(&Req::pay("k1")).assert_replayed(201);
@@ -177,6 +178,7 @@ fn fsync_off_and_unlogged_tables_are_refused_at_startup_and_later() {
         proxy(&upstream, &postgres.url()).start(),
         proxy(&upstream, &postgres.url()),
     );
+
     for (key, damage, repair, message) in [
         (
             "k1",
@@ -242,6 +244,7 @@ const PLANT_NAMESAKES: &str = r#"
 fn objects_in_the_search_path_are_never_used() {
     let source = read_repo_file("src/store/backend/postgres/schema.sql")
         + &read_repo_file("src/store/backend/postgres/server.rs");
+
     for use_pooler in [false, true] {
         let (postgres, upstream) = (PostgresServer::start(), Upstream::payments());
         postgres.sql(&PLANT_NAMESAKES.replace("$SOURCE", &source));
@@ -252,8 +255,10 @@ fn objects_in_the_search_path_are_never_used() {
         let proxy = proxy(&upstream, &url)
             .set("store", "timeout = \"5s\"")
             .start();
+
         expect_service(&proxy, &upstream, "k1");
         assert!(list_all(&proxy, "state=unknown").is_empty());
+
         let record = format!(
             "/records/{}",
             list_all(&proxy, "")[0]["id"].as_str().unwrap()
@@ -269,6 +274,7 @@ fn objects_in_the_search_path_are_never_used() {
             check_status(&doctor(&proxy.config.file()).1, "store configuration"),
             "ok"
         );
+
         postgres.sql(
             "SET ROLE app; SET search_path = public, pg_catalog; SELECT oncegate.test_write(1)",
         );
@@ -283,10 +289,12 @@ fn unknown_records_are_listed_while_an_old_transaction_keeps_dead_rows() {
     let (postgres, (upstream, _latch)) = (PostgresServer::start(), Upstream::with_latch());
     let config = proxy(&upstream, &postgres.url()).defaults("lease = \"2s\"");
     let mut crashed = config.start();
+
     let _clients: Vec<_> = (0..8)
         .map(|key| Req::pay(&format!("k{key}")).begin(crashed.address()))
         .collect();
     upstream.wait_requests(8);
+
     crashed.kill_9();
     let _old = postgres.begin("SELECT pg_current_xact_id()");
     postgres.sql(
@@ -299,6 +307,7 @@ fn unknown_records_are_listed_while_an_old_transaction_keeps_dead_rows() {
         "SELECT bool_and(lease_ends_at < now()) FROM oncegate.records",
         "t",
     );
+
     let proxy = config.set("store", "timeout = \"250ms\"").start();
     let listed = expect_success(keys(&proxy, &["list", "--state", "unknown"]));
     assert_eq!(listed.matches("_defaults").count(), 8, "{listed}");
@@ -321,7 +330,9 @@ fn running_instance_does_not_recreate_a_dropped_schema() {
 fn expired_rows_are_deleted_in_batches_but_tombstones_are_kept() {
     let (postgres, upstream) = (PostgresServer::start(), Upstream::payments());
     let proxy = proxy(&upstream, &postgres.url()).start();
+
     expect_service(&proxy, &upstream, "k1");
+
     postgres.sql(
         "INSERT INTO oncegate.records \
          (namespace, id, state, written_at, expires_at, tombstones_expire_at)

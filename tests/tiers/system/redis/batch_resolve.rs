@@ -116,6 +116,7 @@ fn details_survive_renewal_and_take_no_space_after_completion() {
         .store(&server.url())
         .defaults("lease = \"6s\"")
         .start();
+
     let mut client = Req::pay("k1")
         .header("X-Request-Id", "req-9")
         .begin(proxy.address());
@@ -126,6 +127,7 @@ fn details_survive_renewal_and_take_no_space_after_completion() {
         server.command(&["PEXPIRETIME", &key]) != expiry
     });
     assert_eq!(records(&proxy, &[])[0]["request_id"], "req-9");
+
     latch.open();
     client.response().assert_executed(201);
     // Format version 1 has no request details.

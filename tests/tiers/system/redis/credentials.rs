@@ -93,10 +93,12 @@ fn password_file_is_read_on_reconnect_and_a_bad_file_is_ignored() {
     set_password(&redis, OLD);
     let proxy = config(&redis.url(), &upstream).start();
     let bystander = Bystander::start(&[proxy.address()]);
+
     // The file changes before Redis does.
     write_secret(&proxy.config, NEW);
     reconnect(&redis, &proxy, &bystander);
     proxy.wait_log_text("rejected the current credentials");
+
     set_password(&redis, NEW);
     reconnect(&redis, &proxy, &bystander);
     for damaged in ["", "canary-n", "canary%2", "canary@:/"] {
@@ -149,6 +151,7 @@ fn credentials_for_another_address_are_not_used() {
     write_secret(&config, &with_login(&redis.url(), &format!("proxy:{OLD}")));
     let proxy = config.start();
     let bystander = Bystander::start(&[proxy.address()]);
+
     write_secret(&config, &format!("redis://proxy:{NEW}@127.0.0.1:1"));
     proxy.sighup();
     proxy.wait_log_text("require a restart");
@@ -178,6 +181,7 @@ fn sentinel_and_primary_passwords_rotate() {
         .set("store", "sentinel_auth = \"proxy:${file:secret}\"")
         .start();
     let bystander = Bystander::start(&[proxy.address()]);
+
     write_secret(&proxy.config, NEW);
     for node in nodes() {
         set_password(node, NEW);
@@ -195,6 +199,7 @@ fn cluster_password_rotates_one_node_at_a_time() {
         .for_each(|node| set_password(node, OLD));
     let proxy = config(&cluster.url(), &upstream).start();
     let bystander = Bystander::start(&[proxy.address()]);
+
     for password in [NEW, "canary-newest"] {
         write_secret(&proxy.config, password);
         for changed in &cluster.nodes {

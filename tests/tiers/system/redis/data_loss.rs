@@ -37,6 +37,7 @@ fn flush_is_detected_by_the_next_claim_on_every_instance() {
         let upstream = Upstream::payments();
         let proxy = || Proxy::builder(&upstream).store(&redis.url()).start();
         let (one, two) = (proxy(), proxy());
+
         one.send(&Req::pay("k1")).assert_executed(201);
         redis.command(&[flush]);
         expect_quarantined(&one, &upstream, "k1");
@@ -45,6 +46,7 @@ fn flush_is_detected_by_the_next_claim_on_every_instance() {
         expect_loss_reported(&two, "Redis lost");
         // Either instance may be the first to poll.
         assert!((one.log_text() + &two.log_text()).contains("flushed"));
+
         // The quarantine also applies to an instance that starts later.
         let late = Proxy::builder(&upstream)
             .store(&redis.url())
@@ -66,9 +68,11 @@ fn unacknowledged_claim_after_flush_is_not_used() {
         .store(&url)
         .set("store", "timeout = \"600ms\"")
         .start();
+
     proxy.send(&Req::pay("k1")).assert_executed(201);
     // Each claim attempt adds its index entry. A rebuild cannot, because it receives no replies.
     proxy.wait_log_text("built the index");
+
     let claims = || redis.calls("zadd");
     let before = claims();
     relay.stall_replies();
@@ -76,6 +80,7 @@ fn unacknowledged_claim_after_flush_is_not_used() {
     let mut retry = Req::pay("k1").begin(proxy.address());
     // Redis applies the first claim, but its reply times out.
     proxy.wait_until("the claim is resent", || claims() >= before + 2);
+
     relay.restore();
     retry
         .response()
@@ -97,12 +102,15 @@ fn request_in_flight_during_flush_completes_and_is_stored() {
     let redis = RedisServer::start();
     let (upstream, latch) = Upstream::with_latch();
     let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
+
     let mut client = Req::pay("k1").begin(proxy.address());
     upstream.wait_requests(1);
     redis.command(&["FLUSHALL"]);
     expect_loss_reported(&proxy, "flushed");
+
     latch.open();
     client.response().assert_executed(201);
+
     proxy.send(&Req::pay("k1")).assert_replayed(201);
     expect_quarantined(&proxy, &upstream, "k2");
     assert_eq!(upstream.executions("k1"), 1);
@@ -116,6 +124,7 @@ fn restart_without_data_is_detected_and_not_bypassed() {
         .store(&redis.url())
         .defaults("store_down = \"bypass\"")
         .start();
+
     proxy.send(&Req::pay("k1")).assert_executed(201);
     redis.restart();
     proxy.wait_until("data loss is detected", || {
@@ -123,6 +132,7 @@ fn restart_without_data_is_detected_and_not_bypassed() {
     });
     expect_quarantined(&proxy, &upstream, "k1");
     expect_loss_reported(&proxy, "appendonly");
+
     // The quarantine also rules out a bypass if Redis then goes down.
     redis.kill();
     proxy.wait_until("the outage is noticed", || {
@@ -139,7 +149,9 @@ fn restart_with_data_is_not_data_loss() {
     let mut redis = RedisServer::start();
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
+
     proxy.send(&Req::pay("k1")).assert_executed(201);
+
     redis.restart();
     proxy
         .send_until_settled(&Req::pay("k1"))
@@ -159,15 +171,18 @@ fn rollback_to_an_old_snapshot_is_detected() {
     let mut redis = RedisServer::start_with(&["--dbfilename", "dump.rdb"]);
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
+
     proxy.send(&Req::pay("k0")).assert_executed(201);
     redis.command(&["SAVE"]);
     proxy.send(&Req::pay("k1")).assert_executed(201);
+
     redis.restart();
     proxy.wait_until("data loss is detected", || {
         proxy.admin_get("/readyz").text().contains("data loss")
     });
     expect_quarantined(&proxy, &upstream, "k1");
     expect_loss_reported(&proxy, "rolled back acknowledged writes");
+
     // Records in the snapshot are still replayed.
     proxy.send(&Req::pay("k0")).assert_replayed(201);
     assert_eq!(
@@ -181,6 +196,7 @@ fn eviction_is_detected() {
     let redis = RedisServer::start();
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
+
     proxy.send(&Req::pay("k1")).assert_executed(201);
     redis.command(&["CONFIG", "SET", "maxmemory-policy", "volatile-ttl"]);
     redis.command(&["CONFIG", "SET", "maxmemory", "1mb"]);
@@ -242,6 +258,7 @@ fn partition_lost_while_no_instance_ran_is_detected() {
 fn loss_reported_by_many_instances_is_not_reported_again() {
     let (redis, upstream) = (RedisServer::start(), Upstream::payments());
     let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
+
     let (key, epochs) = (&partition_keys("oncegate", "epoch")[5], "e".repeat(8 * 16));
     redis.command(&[
         "SET",
@@ -269,6 +286,7 @@ fn rollback_of_polls_without_claims_is_detected() {
         .last()
         .unwrap()
         .to_owned();
+
     let count = || {
         redis
             .command(&["GET", &counter])
@@ -278,11 +296,13 @@ fn rollback_of_polls_without_claims_is_detected() {
             .parse::<u64>()
             .unwrap()
     };
+
     redis.command(&["SAVE"]);
     let saved = count();
     // The instance that made the claim is gone by the time that it is lost.
     builder().start().send(&Req::pay("k1")).assert_executed(201);
     idle.wait_until("a later poll is confirmed", || count() > saved + 1);
+
     redis.restart();
     expect_loss_reported(&idle, "rolled back acknowledged writes");
     expect_quarantined(&idle, &upstream, "k1");
@@ -304,6 +324,7 @@ fn records_deleted_along_with_an_active_claim_are_data_loss() {
         exchange.pay();
     }));
     let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
+
     proxy.send(&Req::pay("k1")).assert_executed(201);
     let mut client = Req::pay("slow").begin(proxy.address());
     upstream.wait_requests(2);
@@ -328,6 +349,7 @@ fn owner_does_not_reexecute_a_deleted_claim() {
             held.wait();
             exchange.respond(201, &[], b"once");
         }));
+
         // The long lease prevents a scheduled renewal during the test.
         let proxy = Proxy::builder(&upstream)
             .store(&redis.url())
@@ -335,6 +357,7 @@ fn owner_does_not_reexecute_a_deleted_claim() {
             .defaults(&format!("in_flight = \"{in_flight}\""))
             .start();
         let request = Req::pay("k1");
+
         let mut first = request.begin(proxy.address());
         upstream.wait_executions(1);
         redis.command(&["DEL", &redis.record_keys()[0]]);
@@ -346,11 +369,13 @@ fn owner_does_not_reexecute_a_deleted_claim() {
                 .response()
                 .assert_problem(409, "in-progress", "in-progress");
         }
+
         latch.open();
         first.response().assert_executed(201);
         if in_flight == "wait" {
             retry.response().assert_replayed(201);
         }
+
         proxy.send(&request).assert_replayed(201);
         assert_eq!(upstream.executions("k1"), 1, "{in_flight}");
     }
@@ -361,6 +386,7 @@ fn operator_release_is_not_data_loss() {
     let redis = RedisServer::start();
     let (upstream, latch) = Upstream::with_latch();
     let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
+
     let mut client = Req::pay("k1").begin(proxy.address());
     upstream.wait_requests(1);
     let record_id = redis.record_keys()[0]
@@ -372,6 +398,7 @@ fn operator_release_is_not_data_loss() {
         .auth(ADMIN_TOKEN)
         .body("{\"reason\": \"a test\", \"force\": true}");
     assert_eq!(release.send(proxy.admin()).status, 200);
+
     latch.open();
     client.response().assert_executed(201);
     proxy.send(&Req::pay("k2")).assert_executed(201);
@@ -391,6 +418,7 @@ fn release_through_another_instance_is_not_data_loss_for_the_whole_retention() {
             .start()
     };
     let (one, two) = (proxy(), proxy());
+
     one.send(&Req::pay("k1")).assert_executed(201);
     let record_id = redis.record_keys()[0]
         .rsplit(':')
@@ -401,10 +429,12 @@ fn release_through_another_instance_is_not_data_loss_for_the_whole_retention() {
         .auth(ADMIN_TOKEN)
         .body("{\"reason\": \"a test\"}");
     assert_eq!(release.send(two.admin()).status, 200);
+
     // Let three days pass for the tombstone.
     let age = "local key = redis.call('KEYS', '*:tombstone')[1] \
                return redis.call('EXPIRE', key, redis.call('TTL', key) - 3 * 86400)";
     assert_eq!(redis.command(&["EVAL", age, "0"]), ":1\r\n");
+
     redis.command(&["CLIENT", "KILL", "TYPE", "normal"]);
     one.send_until_settled(&Req::pay("k2")).assert_executed(201);
     assert!(!mentions_data_loss(&one.log_text()), "{}", one.log_text());
@@ -416,6 +446,7 @@ fn instance_started_after_a_flush_waits_for_older_instances() {
     let upstream = Upstream::payments();
     let builder = || Proxy::builder(&upstream).store(&redis.url());
     let old = builder().start();
+
     old.send(&Req::pay("k1")).assert_executed(201);
     old.sigstop();
     redis.command(&["FLUSHALL"]);
@@ -423,6 +454,7 @@ fn instance_started_after_a_flush_waits_for_older_instances() {
     // The new instance cannot detect the loss. It delays claims because other connected clients
     // might report one.
     expect_quarantined(&new, &upstream, "k1");
+
     old.sigcont();
     expect_loss_reported(&new, "Redis lost");
     expect_loss_reported(&old, "Redis lost");
@@ -444,12 +476,15 @@ fn takeover_and_release_by_another_instance_is_not_data_loss() {
             .start()
     };
     let (one, two) = (proxy(), proxy());
+
     one.send(&Req::pay("k1"))
         .assert_problem(502, "outcome-unknown", "unknown");
+
     upstream.set_script(Script::on_request(|exchange| {
         exchange.respond(429, &[], b"later")
     }));
     two.send(&Req::pay("k1")).assert_released(429);
+
     redis.command(&["CLIENT", "KILL", "TYPE", "normal"]);
     upstream.set_script(Script::pay());
     one.send_until_settled(&Req::pay("k2")).assert_executed(201);

@@ -75,6 +75,7 @@ fn record_deleted_during_replay_is_not_reexecuted() {
         let relay = FaultRelay::start(redis.address());
         let upstream = large_response_upstream();
         let proxy = proxy_via(&upstream, &relay).defaults(policy).start();
+
         proxy.send(&Req::pay("k1")).assert_executed(201);
         let redis_key = redis.record_keys().remove(0);
         let retry = interrupt_replay(&proxy, &relay, || drop(redis.command(&["DEL", &redis_key])));
@@ -91,6 +92,7 @@ fn record_replaced_during_replay_is_replayed_by_the_next_retry() {
     let upstream = large_response_upstream();
     let proxy = proxy_via(&upstream, &relay).start();
     let other = Proxy::builder(&upstream).store(&redis.url()).start();
+
     proxy.send(&Req::pay("k1")).assert_executed(201);
     let redis_key = redis.record_keys().remove(0);
     let retry = interrupt_replay(&proxy, &relay, || {
@@ -99,6 +101,7 @@ fn record_replaced_during_replay_is_replayed_by_the_next_retry() {
         other.send(&Req::pay("k1")).assert_executed(201);
     });
     retry.assert_problem(503, "store-unavailable", "not-executed");
+
     proxy.send(&Req::pay("k1")).assert_replayed(201);
     assert_eq!(upstream.executions("k1"), 2);
     expect_no_quarantine(&proxy);
@@ -111,6 +114,7 @@ fn record_released_during_replay_is_executed_by_the_next_retry() {
     let upstream = large_response_upstream();
     let proxy = proxy_via(&upstream, &relay).start();
     let other = Proxy::builder(&upstream).store(&redis.url()).start();
+
     proxy.send(&Req::pay("k1")).assert_executed(201);
     let redis_key = redis.record_keys().remove(0);
     interrupt_replay(&proxy, &relay, || release(&other, &redis_key)).assert_problem(
@@ -119,6 +123,7 @@ fn record_released_during_replay_is_executed_by_the_next_retry() {
         "not-executed",
     );
     assert_eq!(upstream.executions("k1"), 1);
+
     proxy.send(&Req::pay("k1")).assert_executed(201);
     assert_eq!(upstream.executions("k1"), 2);
     expect_no_quarantine(&proxy);
@@ -133,6 +138,7 @@ fn record_expiring_during_replay_is_reexecuted() {
         .set("upstream", "max_execution = \"60s\"")
         .defaults("retention = \"61s\"")
         .start();
+
     proxy.send(&Req::pay("k1")).assert_executed(201);
     let redis_key = redis.record_keys().remove(0);
     // Skip to the end of the retention period.
@@ -166,14 +172,17 @@ fn start_with_retry_policy() -> (RedisServer, FaultRelay, Upstream, Proxy) {
 #[test]
 fn record_deleted_before_takeover_is_not_reexecuted() {
     let (redis, relay, upstream, proxy) = start_with_retry_policy();
+
     proxy
         .send(&Req::pay("k1"))
         .assert_problem(502, "outcome-unknown", "unknown");
+
     let name = redis.record_keys().remove(0);
     // Stall the takeover script.
     relay.hold_at(format!("{name}:tombstone").as_bytes());
     let mut retry = Req::pay("k1").begin(proxy.address());
     relay.wait_held();
+
     redis.command(&["DEL", &name]);
     relay.restore();
     retry
@@ -181,6 +190,7 @@ fn record_deleted_before_takeover_is_not_reexecuted() {
         .assert_problem(503, "store-unavailable", "not-executed");
     assert_eq!(upstream.executions("k1"), 1);
     assert!(redis.record_keys().is_empty(), "nothing was claimed");
+
     upstream.set_script(Script::pay());
     expect_no_quarantine(&proxy);
 }
@@ -276,6 +286,7 @@ fn expired_claim_lost_after_a_probe_confirmed_execution_is_not_reexecuted() {
             exchange.close();
         }
     }));
+
     let start = || {
         Proxy::builder(&upstream)
             .store(&redis.url())
@@ -286,6 +297,7 @@ fn expired_claim_lost_after_a_probe_confirmed_execution_is_not_reexecuted() {
             .start()
     };
     let (mut first, proxy) = (start(), start());
+
     let _client = Req::pay("k1").begin(first.address());
     upstream.wait_executions(1);
     first.kill_9();
@@ -295,6 +307,7 @@ fn expired_claim_lost_after_a_probe_confirmed_execution_is_not_reexecuted() {
     redis.command(&["EXPIRE", &redis_key, "3600"]);
     let mut retry = Req::pay("k1").begin(proxy.address());
     probing.wait();
+
     redis.command(&["DEL", &redis_key]);
     deleted.open();
     retry
@@ -313,6 +326,7 @@ fn store_failure_while_waiting_is_not_bypassed() {
         .defaults("store_down = \"bypass\"")
         .defaults("in_flight = \"wait\"")
         .start();
+
     let mut first = Req::pay("k1").begin(other.address());
     upstream.wait_requests(1);
     let mut retry = Req::pay("k1").begin(proxy.address());
@@ -322,10 +336,12 @@ fn store_failure_while_waiting_is_not_bypassed() {
             .text()
             .contains("oncegate_waiters{route=\"_defaults\"} 1")
     });
+
     redis.kill();
     retry
         .response()
         .assert_problem(503, "store-unavailable", "not-executed");
+
     latch.open();
     first.response().assert_marked(201, "unrecorded");
     assert_eq!(upstream.executions("k1"), 1);

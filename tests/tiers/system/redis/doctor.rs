@@ -29,6 +29,7 @@ fn healthy_redis_passes_and_is_not_modified() {
         "noeviction",
     ]);
     let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
+
     proxy.send(&Req::pay("k1")).assert_executed(201);
     let (record_keys, connections, bytes) = (
         redis.record_keys(),
@@ -37,6 +38,7 @@ fn healthy_redis_passes_and_is_not_modified() {
     );
     let (code, rows) = doctor(&proxy.config.file());
     assert_eq!(code, 0, "{rows:?}");
+
     for check in [
         "configuration",
         "upstream",
@@ -51,6 +53,7 @@ fn healthy_redis_passes_and_is_not_modified() {
         assert_eq!(check_status(&rows, check), "ok", "{}", row(&rows, check));
     }
     assert!(row(&rows, "store persistence").contains("appendfsync always"));
+
     let product = if redis
         .command(&["INFO", "server"])
         .contains("server_name:valkey")
@@ -63,8 +66,10 @@ fn healthy_redis_passes_and_is_not_modified() {
     assert_eq!(redis.record_keys(), record_keys);
     // `doctor` opens one upstream connection and sends nothing.
     upstream.wait_closed(connections);
+
     assert_eq!(upstream.connections(), connections + 1);
     assert_eq!(upstream.bytes().len(), bytes);
+
     let text = run_cli(&["doctor", "--config", proxy.config.file().to_str().unwrap()]);
     assert_eq!(
         text.stdout.lines().count(),
@@ -227,6 +232,7 @@ fn documented_acl_matches_the_commands_sent() {
     ]
     .map(str::to_owned)
     .into();
+
     let acl: Vec<_> = acl
         .into_iter()
         .chain(documented.iter().map(|command| format!("+{command}")))
@@ -241,11 +247,13 @@ fn documented_acl_matches_the_commands_sent() {
         .store(&url)
         .set("admin", "token = \"t\"")
         .start();
+
     proxy.send(&Req::pay("k1")).assert_executed(201);
     proxy.send(&Req::pay("k1")).assert_replayed(201);
     proxy
         .send(&Req::pay("k1").body("{\"amount\": 7}"))
         .assert_problem(422, "key-reused", "mismatch");
+
     let admin = proxy.admin_address();
     let list = ["keys", "list", "--admin", &admin, "--token", "t"];
     assert_eq!(run_cli(&list).code, 0);
@@ -256,6 +264,7 @@ fn documented_acl_matches_the_commands_sent() {
     // The startup check uses `del`, reading an existing record uses `strlen` and `pttl`, and
     // listing uses `scan`.
     assert_eq!(received_commands(&redis), documented);
+
     let (code, rows) = write_config_and_run_doctor(&Proxy::builder(&upstream).store(&url));
     assert_eq!(code, 0, "{rows:?}");
     assert_eq!(check_status(&rows, "store permissions"), "ok");
@@ -421,6 +430,7 @@ fn checks_every_cluster_node() {
     let upstream = Upstream::payments();
     let cluster = RedisCluster::start(3, 1);
     let config = Proxy::builder(&upstream).store(&cluster.url());
+
     let (code, rows) = write_config_and_run_doctor(&config);
     assert_eq!(code, 0, "{rows:?}");
     assert_eq!(check_status(&rows, "store cluster"), "ok");
@@ -429,6 +439,7 @@ fn checks_every_cluster_node() {
         "{rows:?}"
     );
     expect_nodes_checked(&rows, &cluster.nodes, |index| index < 3, true);
+
     for node in &cluster.nodes {
         assert_eq!(
             node.command(&["DBSIZE"]),
@@ -436,6 +447,7 @@ fn checks_every_cluster_node() {
             "doctor should write nothing"
         );
     }
+
     // A bad setting is reported only for the node that has it.
     cluster.nodes[1].command(&["CONFIG", "SET", "maxmemory-policy", "volatile-ttl"]);
     let (code, rows) = write_config_and_run_doctor(&config);
@@ -445,6 +457,7 @@ fn checks_every_cluster_node() {
             check_status(&rows, &format!("store 127.0.0.1:{} server", node.port())).to_owned();
         assert_eq!(server == "fail", index == 1, "{rows:?}");
     }
+
     cluster.nodes[1].command(&["CONFIG", "SET", "maxmemory-policy", "noeviction"]);
     cluster.nodes[2].command(&["CONFIG", "SET", "min-replicas-to-write", "2"]);
     let (code, rows) = write_config_and_run_doctor(&config);
@@ -456,6 +469,7 @@ fn checks_every_cluster_node() {
         code == 1 && permissions.contains("writes are rejected: NOREPLICAS"),
         "{rows:?}"
     );
+
     cluster.nodes[2].command(&["CONFIG", "SET", "min-replicas-to-write", "0"]);
     // Keys in an unassigned slot cannot be claimed.
     cluster.nodes[0].command(&["CLUSTER", "DELSLOTS", "5"]);

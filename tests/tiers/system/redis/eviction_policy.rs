@@ -145,12 +145,14 @@ fn policy_that_can_evict_the_metadata_is_named_before_and_after_the_loss() {
         .set("store", "allow_eviction = true")
         .start();
     proxy.wait_log_text("use a volatile-* policy");
+
     let (_, rows) = doctor(&proxy.config.file());
     assert!(
         rows.iter()
             .any(|row| row.to_string().contains("use a volatile-* policy")),
         "{rows:?}"
     );
+
     redis.command(&["DEL", &partition_keys("oncegate", "epoch")[7]]);
     proxy.wait_log_text("an allkeys-* policy evicted");
 }
@@ -174,12 +176,14 @@ fn policy_is_checked_again_on_reconnect() {
 fn policy_is_checked_on_each_cluster_node() {
     let (cluster, upstream) = (RedisCluster::start(2, 0), Upstream::payments());
     let relay = FaultRelay::start(cluster.nodes[1].address());
+
     hide_memory_fields(&relay);
     let port = relay.address().port().to_string();
     assert_eq!(
         cluster.nodes[1].command(&["CONFIG", "SET", "cluster-announce-port", &port]),
         "+OK\r\n"
     );
+
     let knows_port = |node: &RedisServer| {
         node.command(&["CLUSTER", "SLOTS"])
             .contains(&format!(":{port}\r\n"))
@@ -187,6 +191,7 @@ fn policy_is_checked_on_each_cluster_node() {
     wait_for("the nodes to announce the relay", || {
         cluster.nodes.iter().all(knows_port).then_some(())
     });
+
     let config = Proxy::builder(&upstream)
         .store(&cluster.url())
         .set("store", "timeout = \"5s\"");

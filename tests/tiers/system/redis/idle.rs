@@ -47,9 +47,11 @@ fn idle_instance_sends_at_most_15_commands_per_second() {
             Some(calls(&redis)).filter(|calls| calls[1] >= count)
         })
     };
+
     proxy
         .send(&Req::pay("k1"))
         .assert_problem(502, "outcome-unknown", "unknown");
+
     let before = after_count(calls(&redis)[1] + 1);
     let after = after_count(before[1] + 2);
     // There is at most one poll per second, so this does not depend on the machine's speed.
@@ -60,6 +62,7 @@ fn idle_instance_sends_at_most_15_commands_per_second() {
         "{}",
         redis.command(&["INFO", "commandstats"])
     );
+
     let metrics = Scrape::fetch(&proxy);
     assert_eq!(
         metrics.get("oncegate_unknown_records{route=\"_defaults\"}"),

@@ -168,7 +168,9 @@ fn stalled_replay_does_not_block_claims() {
         .store(&url)
         .set("store", "timeout = \"5s\"")
         .start();
+
     proxy.send(&request(0)).assert_executed(200);
+
     // Stall the read of the second chunk. A claim returns the first 16 KiB, and each chunk is 64
     // KiB.
     relay.hold_at(format!("\r\n{}\r\n", (16 + 64) << 10).as_bytes());
@@ -183,11 +185,13 @@ fn stalled_replay_does_not_block_claims() {
                 .send(&Req::pay(&format!("small-{number}")))
                 .assert_replayed(201);
         }
+
         // Detecting a mismatch does not require reading the stored response.
         proxy
             .send(&request(0).body("{}"))
             .assert_problem(422, "key-reused", "mismatch");
         assert!(!replaying.is_finished());
+
         relay.restore();
         let replay = replaying.join().unwrap();
         replay.assert_replayed(200);
@@ -228,6 +232,7 @@ fn json_is_compressed_to_a_third_in_redis() {
         );
     }));
     let proxy = proxy(&upstream, &redis);
+
     let length = proxy.send(&Req::pay("k1")).assert_executed(200).body.len();
     let stored = redis.command(&["STRLEN", &redis.record_keys()[0]]);
     let stored: usize = stored.trim_start_matches(':').trim().parse().unwrap();

@@ -25,19 +25,23 @@ fn outage_returns_503_without_executing() {
     let mut redis = RedisServer::start();
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
+
     proxy.send(&Req::pay("k1")).assert_executed(201);
     redis.kill();
     let response = proxy.send(&Req::pay("k2"));
     response.assert_problem(503, "store-unavailable", "not-executed");
     assert!(response.has_header("retry-after"));
+
     // Replays need the store too.
     proxy
         .send(&Req::pay("k1"))
         .assert_problem(503, "store-unavailable", "not-executed");
+
     // Unprotected requests are still forwarded.
     proxy.send(&Req::get("/x")).assert_unmarked(201);
     proxy.wait_not_ready();
     assert_eq!(proxy.admin_get("/livez").status, 200);
+
     redis.restart();
     proxy.wait_ready();
     proxy.send(&Req::pay("k1")).assert_replayed(201);
@@ -93,6 +97,7 @@ fn revoked_permission_stops_executions_until_restored() {
             .collect();
         assert_eq!(redis.command(&args), "+OK\r\n");
     };
+
     acl(
         "resetchannels -@all +ping +info +select +get +mget +getrange +strlen +set +del +pttl \
          +eval +evalsha +scan",
@@ -100,20 +105,24 @@ fn revoked_permission_stops_executions_until_restored() {
     let proxy = Proxy::builder(&upstream)
         .store(&redis.url().replace("://", "://proxy:secret@"))
         .start();
+
     latch.release_one();
     proxy.send(&Req::pay("k1")).assert_executed(201);
+
     // This key is claimed before the revocation, but its outcome cannot be stored.
     let mut running = Req::pay("k2").begin(proxy.address());
     upstream.wait_requests(2);
     acl("-eval -evalsha");
     latch.open();
     running.response().assert_marked(201, "unrecorded");
+
     for key in ["k3", "k4", "k5"] {
         proxy
             .send(&Req::pay(key))
             .assert_problem(503, "store-unavailable", "not-executed");
         assert_eq!(upstream.executions(key), 0);
     }
+
     proxy.wait_not_ready();
     let logged = proxy.wait_log("the missing permission", |event| {
         event["level"] == "ERROR" && event.to_string().contains("the store cannot be used")
@@ -122,6 +131,7 @@ fn revoked_permission_stops_executions_until_restored() {
         logged.to_string().contains("eval") && logged.to_string().contains("ACL SETUSER"),
         "{logged}"
     );
+
     acl("+eval +evalsha");
     proxy.wait_ready();
     proxy.send(&Req::pay("k3")).assert_executed(201);
@@ -147,6 +157,7 @@ fn existing_key_is_not_bypassed_when_its_read_is_denied() {
         exchange.execute();
         exchange.respond(201, &[], &incompressible_bytes(100_000, 1));
     }));
+
     let acl = |permissions: &str| {
         let args: Vec<&str> = "ACL SETUSER proxy on >secret ~oncegate:*"
             .split(' ')
@@ -154,6 +165,7 @@ fn existing_key_is_not_bypassed_when_its_read_is_denied() {
             .collect();
         assert_eq!(redis.command(&args), "+OK\r\n");
     };
+
     acl(
         "resetchannels -@all +ping +info +select +get +mget +getrange +strlen +set +del +pttl \
          +eval +evalsha +scan",
@@ -164,12 +176,15 @@ fn existing_key_is_not_bypassed_when_its_read_is_denied() {
         .set("store", "timeout = \"500ms\"")
         .defaults("store_down = \"bypass\"")
         .start();
+
     other.send(&Req::pay("k1")).assert_executed(201);
+
     // A large record is read in further round trips after the conflicting claim.
     let name = redis.record_keys().remove(0);
     relay.hold_at(strlen_call(&name).as_bytes());
     let mut retry = Req::pay("k1").begin(proxy.address());
     relay.wait_held();
+
     acl("-strlen");
     relay.restore();
     retry
@@ -187,6 +202,7 @@ fn full_redis_is_not_bypassed_when_the_key_lookup_fails() {
         .set("store", "timeout = \"500ms\"")
         .defaults("store_down = \"bypass\"")
         .start();
+
     proxy.send(&Req::pay("k1")).assert_executed(201);
     redis.command(&["CONFIG", "SET", "maxmemory", "1"]);
     // Redis rejects the claim, and the reply to the following read is lost.
@@ -213,6 +229,7 @@ fn bypassed_request_is_marked_unprotected() {
         .store(&redis.url())
         .defaults("store_down = \"bypass\"")
         .start();
+
     proxy.send(&Req::pay("k1")).assert_executed(201);
     redis.kill();
     proxy.wait_not_ready();
@@ -223,6 +240,7 @@ fn bypassed_request_is_marked_unprotected() {
         "the upstream's replay header must be removed"
     );
     assert_eq!(upstream.executions("k2"), 1);
+
     redis.restart();
     proxy.wait_ready();
     proxy.send(&Req::pay("k1")).assert_replayed(201);
@@ -247,22 +265,27 @@ fn key_with_pending_outcome_write_is_not_bypassed() {
     let (upstream, latch) = Upstream::with_latch();
     let proxy = Proxy::builder(&upstream).store(&redis.url());
     let proxy = proxy.defaults("store_down = \"bypass\"").start();
+
     let mut client = Req::pay("k1").begin(proxy.address());
     upstream.wait_requests(1);
     redis.kill();
     proxy
         .send(&Req::pay("k1"))
         .assert_problem(503, "store-unavailable", "not-executed");
+
     latch.open();
     client.response().assert_marked(201, "unrecorded");
+
     for _ in 0..2 {
         proxy
             .send(&Req::pay("k1"))
             .assert_problem(503, "store-unavailable", "not-executed");
     }
+
     proxy
         .send(&Req::pay("k2"))
         .assert_marked(201, "unprotected");
+
     redis.restart();
     // Retries find the claim until the background write completes.
     proxy.wait_until("the response is stored", || {
@@ -280,11 +303,13 @@ fn indeterminate_claim_is_not_bypassed() {
         .set("store", "timeout = \"250ms\"")
         .defaults("store_down = \"bypass\"")
         .start();
+
     proxy.send(&Req::pay("warm")).assert_executed(201);
     relay.stall_replies();
     let response = proxy.send(&Req::pay("k1"));
     response.assert_problem(503, "store-unavailable", "not-executed");
     assert_eq!(upstream.executions("k1"), 0);
+
     // Redis applied the claim. The proxy releases it once replies arrive again.
     relay.restore();
     let retry = proxy.send_until_settled(&Req::pay("k1"));
@@ -298,6 +323,7 @@ fn claim_with_lost_reply_executes_once() {
     let relay = FaultRelay::start(redis.address());
     let upstream = Upstream::payments();
     let proxy = proxy_via(&upstream, &relay).start();
+
     proxy.send(&Req::pay("warm")).assert_executed(201);
     for round in 1..=5 {
         relay.lose_reply_to(b"SET");
@@ -310,8 +336,10 @@ fn claim_with_lost_reply_executes_once() {
             201 => drop(first.assert_executed(201)),
             _ => drop(first.assert_problem(503, "store-unavailable", "not-executed")),
         }
+
         let so_far = upstream.executions(&key);
         assert_eq!(so_far, usize::from(first.status == 201));
+
         let retry = proxy.send_until_settled(&Req::pay(&key));
         assert_eq!(retry.status, 201, "{retry:?}");
         assert_eq!(upstream.executions(&key), 1);
@@ -324,8 +352,10 @@ fn completion_with_lost_reply_is_retried() {
     let relay = FaultRelay::start(redis.address());
     let (upstream, latch) = Upstream::with_latch();
     let proxy = proxy_via(&upstream, &relay).start();
+
     let mut client = Req::pay("k1").begin(proxy.address());
     upstream.wait_requests(1);
+
     // Match the write to this record, because the periodic checks also run scripts.
     relay.lose_reply_to(format!("{}\r\n$17\r\nI", only_record_key(&redis)).as_bytes());
     latch.open();
@@ -335,6 +365,7 @@ fn completion_with_lost_reply_is_retried() {
         ["executed", "unrecorded"].contains(&first.idempotency_status()),
         "{first:?}"
     );
+
     relay.wait_lost_replies(1);
     proxy
         .send_until_not(&Req::pay("k1"), "in-progress")
@@ -348,6 +379,7 @@ fn unrecorded_response_is_sent_and_stored_later() {
     let relay = FaultRelay::start(redis.address());
     let (upstream, latch) = Upstream::with_latch();
     let proxy = proxy_via(&upstream, &relay).start();
+
     let mut client = Req::pay("k1").begin(proxy.address());
     upstream.wait_requests(1);
     relay.cut();
@@ -355,9 +387,11 @@ fn unrecorded_response_is_sent_and_stored_later() {
     let first = client.response();
     first.assert_marked(201, "unrecorded");
     assert_eq!(first.text(), "{\"paid\":1}");
+
     proxy
         .send(&Req::pay("k1"))
         .assert_problem(503, "store-unavailable", "not-executed");
+
     relay.restore();
     proxy
         .send_until_settled(&Req::pay("k1"))
@@ -373,16 +407,19 @@ fn failed_renewals_do_not_abort_the_execution() {
     let proxy = proxy_via(&upstream, &relay)
         .defaults("lease = \"1s\"")
         .start();
+
     let mut client = Req::pay("k1").begin(proxy.address());
     upstream.wait_requests(1);
     relay.cut();
     // Let the lease expire.
     assert!(client.is_silent_for(Duration::from_millis(1500)));
+
     relay.restore();
     proxy.wait_ready();
     proxy
         .send(&Req::pay("k1"))
         .assert_problem(409, "outcome-unknown", "unknown");
+
     latch.open();
     client.response().assert_executed(201);
     proxy.send(&Req::pay("k1")).assert_replayed(201);
@@ -397,6 +434,7 @@ fn unresponsive_store_returns_503() {
         .store(&redis.url())
         .set("store", "timeout = \"250ms\"")
         .start();
+
     proxy.send(&Req::pay("warm")).assert_executed(201);
     redis.pause();
     let started = Instant::now();
@@ -405,6 +443,7 @@ fn unresponsive_store_returns_503() {
         .assert_problem(503, "store-unavailable", "not-executed");
     let elapsed = started.elapsed();
     assert!(elapsed < Duration::from_secs(5), "{elapsed:?}");
+
     redis.resume();
     proxy
         .send_until_settled(&Req::pay("k1"))
@@ -422,11 +461,13 @@ fn proxy_starts_unready_without_its_store() {
         .skip_ready_wait()
         .start();
     proxy.wait_not_ready();
+
     assert_eq!(proxy.admin_get("/livez").status, 200);
     proxy
         .send(&Req::pay("k1"))
         .assert_problem(503, "store-unavailable", "not-executed");
     proxy.send(&Req::get("/x")).assert_unmarked(201);
+
     redis.restart();
     proxy.wait_ready();
     proxy.send(&Req::pay("k1")).assert_executed(201);
@@ -469,11 +510,13 @@ fn wrong_password_is_rejected_at_startup() {
     let (code, log) = Proxy::builder(&upstream)
         .store(&url("wrong-canary"))
         .start_expecting_exit();
+
     assert_eq!(code, 69, "{log}");
     assert!(
         !log.contains("wrong-canary"),
         "a password is never logged: {log}"
     );
+
     let proxy = Proxy::builder(&upstream).store(&url("right")).start();
     proxy.send(&Req::pay("k1")).assert_executed(201);
 }
@@ -483,6 +526,7 @@ fn eviction_policy_set_at_runtime_suspends_claims_without_exiting() {
     let mut redis = RedisServer::start();
     let upstream = Upstream::payments();
     let mut proxy = Proxy::builder(&upstream).store(&redis.url()).start();
+
     proxy.send(&Req::pay("k1")).assert_executed(201);
     redis.command(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lru"]);
     // The policy is checked on each new connection.
@@ -492,6 +536,7 @@ fn eviction_policy_set_at_runtime_suspends_claims_without_exiting() {
         .send(&Req::pay("k2"))
         .assert_problem(503, "store-unavailable", "not-executed");
     assert!(proxy.is_running());
+
     redis.command(&["CONFIG", "SET", "maxmemory-policy", "noeviction"]);
     proxy.wait_ready();
     proxy.send(&Req::pay("k2")).assert_executed(201);
@@ -506,6 +551,7 @@ fn every_lost_connection_is_reestablished() {
         .store(&redis.url())
         .env("TOKIO_WORKER_THREADS", "3")
         .start();
+
     let connections = || {
         let list = redis.command(&["CLIENT", "LIST"]);
         let from_proxy = list
@@ -515,14 +561,17 @@ fn every_lost_connection_is_reestablished() {
             .filter_map(|line| line.split(['=', ' ']).nth(1).map(str::to_owned))
             .collect::<Vec<_>>()
     };
+
     // One connection per worker thread, one for large records, and one for all other threads.
     assert_eq!(connections().len(), 5);
+
     for index in 0..5 {
         let lost = connections().swap_remove(index);
         redis.command(&["CLIENT", "KILL", "ID", &lost]);
         proxy.wait_until("the proxy has reconnected", || {
             connections().len() == 5 && !connections().contains(&lost)
         });
+
         // Each client is assigned to a different worker thread.
         let mut clients = [proxy.connect(), proxy.connect(), proxy.connect()];
         for (thread, client) in clients.iter_mut().enumerate() {
@@ -540,6 +589,7 @@ fn every_lost_connection_is_reestablished() {
 fn unreadable_record_blocks_execution() {
     let redis = RedisServer::start();
     let upstream = Upstream::payments();
+
     for policy in [
         "unknown = \"hold\"",
         "unknown = \"retry\"",
@@ -550,8 +600,10 @@ fn unreadable_record_blocks_execution() {
             .store(&redis.url())
             .defaults(policy)
             .start();
+
         let executed = upstream.executions("k1");
         proxy.send(&Req::pay("k1")).assert_executed(201);
+
         let redis_key = only_record_key(&redis);
         for garbage in ["", "x", "\u{1}\u{2}\u{3}", "{\"state\":\"completed\"}"] {
             redis.command(&["SET", &redis_key, garbage, "KEEPTTL"]);
@@ -562,11 +614,13 @@ fn unreadable_record_blocks_execution() {
                 "{policy}, {garbage:?}"
             );
         }
+
         // A value without a TTL is also invalid.
         redis.command(&["SET", &redis_key, "x"]);
         proxy
             .send(&Req::pay("k1"))
             .assert_problem(409, "outcome-unknown", "unknown");
+
         redis.command(&["DEL", &redis_key]);
         redis.command(&["RPUSH", &redis_key, "x"]);
         let response = proxy.send(&Req::pay("k1"));
@@ -593,6 +647,7 @@ fn full_or_read_only_redis_is_not_bypassed() {
         .store(&redis.url())
         .defaults("store_down = \"bypass\"")
         .start();
+
     for (key, fault, repair) in [
         (
             "full",
@@ -610,11 +665,13 @@ fn full_or_read_only_redis_is_not_bypassed() {
         proxy
             .send(&Req::pay(key))
             .assert_problem(503, "store-unavailable", "not-executed");
+
         proxy.wait_not_ready();
         proxy
             .send(&Req::pay(key))
             .assert_problem(503, "store-unavailable", "not-executed");
         assert_eq!(upstream.executions(key), 0);
+
         redis.command(repair);
         proxy
             .send_until_settled(&Req::pay(key))
@@ -654,6 +711,7 @@ fn redis_with_paused_writes_is_not_bypassed() {
         .store(&redis.url())
         .set("store", "timeout = \"1s\"");
     let proxy = proxy.defaults("store_down = \"bypass\"").start();
+
     proxy.send_until_settled(&Req::pay("known"));
     redis.command(&["CLIENT", "PAUSE", "600000", "WRITE"]);
     // This covers the lost heartbeats, the first attempt to reconnect and its failure.
@@ -677,7 +735,9 @@ fn redis_that_refuses_connections_is_not_bypassed() {
             .store(&redis.url())
             .defaults("store_down = \"bypass\"")
             .start();
+
         proxy.send(&Req::pay("known")).assert_executed(201);
+
         // This connection stays open, as the only client.
         let mut admin = TcpStream::connect(("127.0.0.1", redis.port())).unwrap();
         let commands = format!("CONFIG SET {setting}\r\nCLIENT KILL TYPE normal\r\n");
@@ -710,6 +770,7 @@ fn read_only_redis_is_unready_but_still_replays() {
     let redis = RedisServer::start();
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
+
     proxy.send(&Req::pay("k1")).assert_executed(201);
     redis.command(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
     proxy
@@ -719,6 +780,7 @@ fn read_only_redis_is_unready_but_still_replays() {
     proxy.wait_log("the rejected write", |event| {
         event["level"] == "ERROR" && event.to_string().contains("NOREPLICAS")
     });
+
     // A slow start also logs a recovery.
     let recoveries = proxy.log_count("store is healthy again");
     // Continue for longer than a config check stays valid.
@@ -732,6 +794,7 @@ fn read_only_redis_is_unready_but_still_replays() {
     }
     assert_eq!(proxy.log_count("store did not confirm a claim"), 0);
     assert_eq!(proxy.log_count("store is healthy again"), recoveries);
+
     redis.command(&["CONFIG", "SET", "min-replicas-to-write", "0"]);
     proxy.wait_ready();
     proxy.send(&Req::pay("k2")).assert_executed(201);
@@ -743,7 +806,9 @@ fn maxclients_error_is_logged() {
     let redis = RedisServer::start();
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
+
     proxy.send(&Req::pay("k1")).assert_executed(201);
+
     // This connection survives `CLIENT KILL` and uses the only slot.
     let mut last = TcpStream::connect((Ipv4Addr::LOCALHOST, redis.port())).unwrap();
     last.write_all(b"CONFIG SET maxclients 1\r\nCLIENT KILL TYPE normal\r\n")
@@ -757,6 +822,7 @@ fn maxclients_error_is_logged() {
 #[test]
 fn pending_outcome_is_not_reported_unknown_after_an_outage() {
     let policies = [("retry", "reject"), ("hold", "reject"), ("retry", "wait")];
+
     parallel(policies.len(), |index| {
         let (unknown, in_flight) = policies[index];
         let mut redis = RedisServer::start();
@@ -768,16 +834,19 @@ fn pending_outcome_is_not_reported_unknown_after_an_outage() {
             .defaults("lease = \"3s\"")
             .start();
         let keys: Vec<_> = (0..10).map(|number| format!("k{number}")).collect();
+
         let mut clients: Vec<_> = keys
             .iter()
             .map(|key| Req::pay(key).begin(proxy.address()))
             .collect();
         upstream.wait_requests(10);
+
         redis.kill();
         latch.open();
         for client in &mut clients {
             client.response().assert_marked(201, "unrecorded");
         }
+
         // Let all leases expire.
         thread::sleep(Duration::from_millis(3100));
         redis.restart();

@@ -16,6 +16,7 @@ fn each_loss_is_counted_once_and_claims_resume_after_the_configured_time() {
         .store(&redis.url())
         .set("store", "quarantine = \"3s\"")
         .start();
+
     assert_eq!(losses(&proxy), 0.0);
     for count in [1.0, 2.0] {
         redis.command(&["FLUSHALL"]);

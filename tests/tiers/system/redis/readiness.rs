@@ -84,9 +84,11 @@ fn startup_check_fails_without_a_login_in_every_mode() {
         .store(&redis.url())
         .skip_ready_wait();
     let shadow = config.clone().defaults("mode = 'shadow'");
+
     redis.command(&["CONFIG", "SET", "requirepass", "a@b"]);
     assert_eq!(shadow.start().admin_get("/startupz").status, 503);
     wait_for_startup(&config.clone().env("ONCEGATE_STORE_PASSWORD", "a@b").start());
+
     redis.kill();
     for config in [config, shadow] {
         assert_eq!(config.start().admin_get("/startupz").status, 503);
@@ -109,6 +111,7 @@ fn startup_check_passes_while_redis_is_full_or_quarantined() {
     redis.command(&["CONFIG", "SET", "maxmemory", "0"]);
     let old = config.start();
     old.wait_ready();
+
     old.send(&Req::pay("k1")).assert_executed(201);
     redis.command(&["CONFIG", "SET", "maxmemory", "1"]);
     start("store: ");

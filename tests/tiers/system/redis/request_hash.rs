@@ -17,10 +17,12 @@ fn reconnect_after_the_window_does_not_suspend_new_keys() {
     let mut redis = RedisServer::start();
     let upstream = Upstream::payments();
     let proxy = with_window(Proxy::builder(&upstream).store(&redis.url()), "100ms").start();
+
     proxy
         .send(&Req::post("/pay").auth("a"))
         .assert_executed(201);
     proxy.wait_until("the record expires", || redis.record_keys().is_empty());
+
     redis.kill();
     redis.restart();
     proxy
@@ -46,12 +48,15 @@ fn reconnect_after_a_takeover_by_another_instance_does_not_suspend_new_keys() {
     let [first, second] =
         [builder(), builder()].map(|builder| with_window(builder, "100ms").start());
     let request = Req::post("/pay").auth("a");
+
     first
         .send(&request)
         .assert_problem(502, "outcome-unknown", "unknown");
+
     upstream.set_script(Script::on_request(|exchange| exchange.pay()));
     second.send_until_settled(&request).assert_executed(201);
     second.wait_until("the record expires", || redis.record_keys().is_empty());
+
     redis.kill();
     redis.restart();
     first

@@ -24,11 +24,13 @@ fn store_outage_does_not_affect_requests() {
         .store(&format!("redis://{}/0", relay.address()))
         .set("store", "timeout = \"1s\"")
         .start();
+
     relay.stall_requests();
     let started = Instant::now();
     for key in ["k1", "k1", "k2"] {
         proxy.send(&Req::pay(key)).assert_unmarked(201);
     }
+
     // Requests must not wait for the store, which would take at least a second each.
     assert!(
         started.elapsed() < Duration::from_secs(3),
@@ -38,6 +40,7 @@ fn store_outage_does_not_affect_requests() {
     proxy.wait_until("the requests are counted as not observed", || {
         shadow_stats(&proxy)["not_observed"] == 3
     });
+
     relay.cut();
     proxy.send(&Req::pay("k3")).assert_unmarked(201);
     assert_eq!(

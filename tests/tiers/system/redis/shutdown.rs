@@ -24,6 +24,7 @@ fn request_claimed_after_grace_is_not_sent() {
         .set("upstream", "idle_reuse = \"8s\"")
         .set("store", "timeout = \"5s\"")
         .start();
+
     let mut events = Req::pay("events").begin(proxy.address());
     events.read_until(b"hello\r\n");
     upstream.set_script(Script::pay());
@@ -32,15 +33,18 @@ fn request_claimed_after_grace_is_not_sent() {
         .send_until_reused(&upstream, Req::pay)
         .1
         .assert_executed(201);
+
     redis.pause();
     let mut client = Req::pay("late").begin(proxy.address());
     assert!(
         client.is_silent_for(Duration::from_millis(500)),
         "the claim should be waiting for Redis"
     );
+
     proxy.sigterm();
     // The proxy aborts the event stream when the grace period ends.
     events.expect_closed();
+
     redis.resume();
     // On a slow machine, the process may exit before responding.
     if let Some(response) = client.try_response_to("POST") {

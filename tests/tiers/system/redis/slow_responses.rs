@@ -25,13 +25,16 @@ fn last_byte_is_sent_after_the_response_is_stored() {
         .store(&redis.url())
         .set("store", "timeout = \"5s\"")
         .start();
+
     let mut client = Req::pay("k").begin(proxy.address());
     client.read_until(b"first");
     redis.pause();
     latch.open();
     assert!(client.is_silent_for(Duration::from_millis(500)));
+
     redis.resume();
     assert_eq!(client.read_exactly(1), b"!");
+
     assert_eq!(
         proxy.send(&Req::pay("k")).assert_replayed(201).text(),
         "first!"
@@ -47,6 +50,7 @@ fn http_1_0_client_is_told_that_a_body_of_unknown_length_was_not_stored() {
         .store(&redis.url())
         .set("server", "listen = 'unix:proxy.sock'")
         .start();
+
     let mut client = proxy.send_raw(
         String::from_utf8(Req::pay("k").bytes())
             .unwrap()
@@ -54,12 +58,14 @@ fn http_1_0_client_is_told_that_a_body_of_unknown_length_was_not_stored() {
     );
     latch.wait_for_waiters(1);
     assert!(client.is_silent_for(Duration::from_millis(400)));
+
     redis.pause();
     latch.open();
     assert_eq!(
         client.response().assert_marked(200, "unrecorded").text(),
         "first"
     );
+
     redis.resume();
     assert_eq!(
         proxy

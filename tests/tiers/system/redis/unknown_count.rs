@@ -34,6 +34,7 @@ fn index_adds_no_round_trip() {
     let proxy = Proxy::builder(&upstream)
         .store(&format!("redis://{}/0", relay.address()))
         .start();
+
     // Periodic checks also pass through the relay, and can only increase a count.
     let round_trips = |prefix: &str, status: &str| {
         let count = |number| {
@@ -45,10 +46,12 @@ fn index_adds_no_round_trip() {
         };
         (0..30).map(count).min().unwrap()
     };
+
     assert_eq!(
         (round_trips("a", "executed"), round_trips("a", "replayed")),
         (2, 1)
     );
+
     redis.command(&["ACL", "SETUSER", "default", "-@sortedset"]);
     assert_eq!(
         (round_trips("b", "executed"), round_trips("b", "replayed")),

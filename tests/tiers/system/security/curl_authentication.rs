@@ -26,6 +26,7 @@ fn second_attempt_is_refused_and_second_user_executes() {
     let proxy = Proxy::builder(&upstream)
         .defaults("anonymous = \"share\"")
         .start();
+
     for (key, scheme) in [
         ("k1", &["--digest"][..]),
         ("k2", &["--aws-sigv4", "aws:amz:eu:pay"][..]),

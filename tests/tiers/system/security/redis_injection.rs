@@ -13,6 +13,7 @@ use crate::support::{
 fn requests_cannot_inject_redis_commands() {
     let (redis, upstream) = (RedisServer::start(), Upstream::payments());
     let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
+
     redis.command(&["SET", "bystander", "1"]);
     let mut monitor = TcpStream::connect(("127.0.0.1", redis.port())).unwrap();
     monitor.set_read_timeout(Some(DEADLINE)).unwrap();
@@ -21,6 +22,7 @@ fn requests_cannot_inject_redis_commands() {
     let mut line = String::new();
     lines.read_line(&mut line).unwrap();
     assert_eq!(line, "+OK\r\n");
+
     let hostile = |key: &str| {
         Req::post("/pay?x=%0D%0AFLUSHALL%0D%0A")
             .header(
@@ -36,9 +38,11 @@ fn requests_cannot_inject_redis_commands() {
     ] {
         proxy.send(&hostile(key)).assert_executed(201);
     }
+
     proxy
         .send(&hostile("a\\r\\nFLUSHALL"))
         .assert_problem(400, "key-invalid", "not-executed");
+
     redis.command(&["ECHO", "the end"]);
     let mut commands = Vec::new();
     loop {
@@ -49,6 +53,7 @@ fn requests_cannot_inject_redis_commands() {
         }
         commands.push(line.to_ascii_lowercase());
     }
+
     // Count only commands on records, excluding those issued by Lua scripts. The periodic checks
     // use other keys.
     let keys = redis.record_keys();

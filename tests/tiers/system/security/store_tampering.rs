@@ -39,9 +39,11 @@ fn record_copied_to_another_id_is_not_replayed() {
     for keys in ["\"\"".to_owned(), format!("{KEY:?}")] {
         let (redis, upstream) = (RedisServer::start(), secret_upstream());
         let proxy = with_keys(Proxy::builder(&upstream).store(&redis.url()), &keys).start();
+
         proxy
             .send(&Req::pay("k1").auth("victim"))
             .assert_executed(201);
+
         let victim_key = only_record_key(&redis);
         proxy
             .send(&Req::pay("k1").auth("attacker"))
@@ -67,6 +69,7 @@ fn modified_encrypted_record_is_rejected() {
         &format!("{KEY:?}"),
     )
     .start();
+
     // Offsets within the token, lease, retention, fingerprint, caller, time, route, key ID, nonce
     // and response.
     for (number, offset) in [3, 25, 31, 60, 90, 119, 124, 135, 150, 180]
@@ -76,12 +79,14 @@ fn modified_encrypted_record_is_rejected() {
         let request = Req::pay(&format!("k{number}"));
         let before = redis.record_keys();
         proxy.send(&request).assert_executed(201);
+
         let record_key = redis
             .record_keys()
             .into_iter()
             .find(|record_key| !before.contains(record_key))
             .unwrap();
         proxy.send(&request).assert_replayed(201);
+
         corrupt_byte(&redis, &record_key, offset);
         assert_unreadable(&proxy, &request);
         assert_eq!(upstream.executions(&format!("k{number}")), 1);
@@ -98,8 +103,10 @@ fn line_break_injected_into_stored_header_is_rejected() {
     ] {
         let (redis, upstream) = (RedisServer::start(), secret_upstream());
         let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
+
         proxy.send(&Req::pay("k1")).assert_executed(201);
         proxy.send(&Req::pay("k1")).assert_replayed(201);
+
         let filler = &"AAAAAAAAAAAAAAAAAAAAAAAA"[..injected.len()];
         replace(&redis, &only_record_key(&redis), filler, injected);
         let mut client = proxy.send_raw(Req::pay("k1").bytes());
@@ -110,10 +117,12 @@ fn line_break_injected_into_stored_header_is_rejected() {
         assert_eq!(client.expect_usable(&Req::get("/next")).status, 201);
         assert_eq!(upstream.executions("k1"), 1);
     }
+
     // Header names are validated too.
     let (redis, upstream) = (RedisServer::start(), secret_upstream());
     let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
     proxy.send(&Req::pay("k1")).assert_executed(201);
+
     replace(&redis, &only_record_key(&redis), "x-second", "x\r\nevil:");
     assert_unreadable(&proxy, &Req::pay("k1"));
     assert_eq!(upstream.executions("k1"), 1);

@@ -60,6 +60,7 @@ fn full_embedded_store_rejects_new_keys_until_records_expire() {
         .route(PAY_ROUTE)
         .route(LONG_RETENTION_ROUTE)
         .start();
+
     proxy.send(&long_retention_request()).assert_executed(201);
     let mut slow = Req::pay("slow").begin(proxy.address());
     upstream.wait_executions(2);
@@ -69,22 +70,28 @@ fn full_embedded_store_rejects_new_keys_until_records_expire() {
         "{count} responses of 100 kB in 2 MiB"
     );
     proxy.wait_not_ready();
+
     let ready = proxy.admin_get("/readyz").text();
     assert!(ready.contains("store: full"), "{ready}");
+
     proxy.wait_log("an error that names the setting", |event| {
         event["level"] == "ERROR" && event.to_string().contains("store.max_size")
     });
+
     proxy.send(&Req::pay("k0")).assert_replayed(201);
     proxy
         .send(&Req::pay("k0").body("other"))
         .assert_problem(422, "key-reused", "mismatch");
+
     latch.open();
     // The client may already have got 504, but the response is stored either way.
     let first = slow.response();
     assert!([201, 504].contains(&first.status), "{first:?}");
+
     proxy
         .send_until_not(&Req::pay("slow"), "in-progress")
         .assert_replayed(201);
+
     // Space is reused once records expire.
     let deadline = std::time::Instant::now() + Duration::from_secs(60);
     while proxy.admin_get("/readyz").status != 200 {
@@ -94,6 +101,7 @@ fn full_embedded_store_rejects_new_keys_until_records_expire() {
         );
         std::thread::sleep(Duration::from_millis(50));
     }
+
     proxy.send(&Req::pay("after")).assert_executed(201);
     proxy.send(&long_retention_request()).assert_replayed(201);
 }
@@ -116,10 +124,12 @@ fn embedded_store_is_still_full_after_restart() {
     let count = fill(&proxy, &upstream, "k");
     proxy.kill_9();
     let restarted = proxy.config.clone().skip_ready_wait().start();
+
     restarted
         .send(&Req::pay("new"))
         .assert_problem(503, "store-unavailable", "not-executed");
     restarted.send(&Req::pay("k0")).assert_replayed(201);
+
     drop(restarted);
     let larger = proxy
         .config
@@ -140,6 +150,7 @@ fn full_store_is_not_bypassed() {
         .route(PAY_ROUTE)
         .route("name = \"bypass\"\npath = \"/bypass\"\nstore_down = \"bypass\"")
         .start();
+
     fill(&proxy, &upstream, "k");
     proxy
         .send(&Req::post("/bypass").auth("a").key("b").body("x"))
@@ -154,9 +165,11 @@ fn nearly_full_redis_rejects_new_keys_until_memory_is_freed() {
     let latch = Latch::new();
     let upstream = upstream(1000, &latch);
     let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
+
     proxy.send(&Req::pay("k1")).assert_executed(201);
     let mut slow = Req::pay("slow").begin(proxy.address());
     upstream.wait_executions(2);
+
     // Add 20 MiB of unrelated data.
     redis.command(&["SETRANGE", "filler", "20971520", "x"]);
     let info = redis.command(&["INFO", "memory"]);
@@ -178,8 +191,10 @@ fn nearly_full_redis_rejects_new_keys_until_memory_is_freed() {
         .send(&Req::pay("k2"))
         .assert_problem(503, "store-unavailable", "not-executed");
     proxy.send(&Req::pay("k1")).assert_replayed(201);
+
     latch.open();
     slow.response().assert_executed(201);
+
     redis.command(&["DEL", "filler"]);
     proxy.wait_ready();
     proxy.send(&Req::pay("k2")).assert_executed(201);
@@ -195,6 +210,7 @@ fn redis_out_of_memory_error_suspends_claims_immediately() {
     let latch = Latch::new();
     let upstream = upstream(1000, &latch);
     let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
+
     proxy.send(&Req::pay("k1")).assert_executed(201);
     let mut slow = Req::pay("slow").begin(proxy.address());
     upstream.wait_executions(2);
@@ -203,9 +219,11 @@ fn redis_out_of_memory_error_suspends_claims_immediately() {
         .send(&Req::pay("k2"))
         .assert_problem(503, "store-unavailable", "not-executed");
     proxy.wait_not_ready();
+
     latch.open();
     slow.response().assert_executed(201);
     proxy.send(&Req::pay("slow")).assert_replayed(201);
+
     redis.command(&["CONFIG", "SET", "maxmemory", "0"]);
     proxy.wait_ready();
     proxy.send(&Req::pay("k2")).assert_executed(201);
@@ -221,9 +239,11 @@ fn deleted_store_file_stops_writes_without_delaying_shutdown() {
         .proxy(&upstream)
         .set("server", "shutdown_grace = \"60s\"")
         .start();
+
     proxy.send(&Req::pay("k1")).assert_executed(201);
     let mut slow = Req::pay("slow").begin(proxy.address());
     upstream.wait_executions(2);
+
     std::fs::remove_file(proxy.config.dir().join("records.db")).unwrap();
     proxy.wait_log_text("removed or replaced");
     proxy.wait_not_ready();
@@ -234,6 +254,7 @@ fn deleted_store_file_stops_writes_without_delaying_shutdown() {
     proxy.wait_until("/readyz has the reason", || {
         proxy.admin_get("/readyz").text().contains("store: refused")
     });
+
     let metrics = proxy.admin_get("/metrics").text();
     let is_counted = |line: &&str| {
         line.starts_with("oncegate_store_errors_total{")
@@ -242,9 +263,11 @@ fn deleted_store_file_stops_writes_without_delaying_shutdown() {
             && line.ends_with(" 1")
     };
     assert_eq!(metrics.lines().filter(is_counted).count(), 1, "{metrics}");
+
     latch.open();
     slow.response().assert_marked(201, "unrecorded");
     proxy.wait_log_text("this outcome was not stored");
+
     proxy.sigterm();
     assert_eq!(proxy.wait_exit(Duration::from_secs(10)), 0);
 }
@@ -253,26 +276,31 @@ fn deleted_store_file_stops_writes_without_delaying_shutdown() {
 fn full_cache_accepts_new_keys_if_eviction_is_allowed() {
     let redis =
         RedisServer::start_with(&["--maxmemory", "16mb", "--maxmemory-policy", "volatile-ttl"]);
+
     let filler = "x".repeat(100_000);
     (0..200).for_each(|index| {
         drop(redis.command(&["SET", &format!("cache:{index}"), &filler, "EX", "600"]))
     });
     assert!(!redis.command(&["INFO", "stats"]).contains("evicted_keys:0"));
+
     let latch = Latch::new();
     let upstream = upstream(1000, &latch);
     let builder = Proxy::builder(&upstream)
         .store(&redis.url())
         .set("store", "allow_eviction = true");
     let proxy = builder.route(LONG_RETENTION_ROUTE).start();
+
     // Losing a running claim to eviction must not suspend other keys.
     let mut slow = Req::pay("slow").begin(proxy.address());
     latch.wait_for_waiters(1);
     redis.command(&["DEL", &redis.record_keys()[0]]);
     latch.open();
     slow.response().assert_executed(201);
+
     proxy.send(&Req::pay("k")).assert_executed(201);
     proxy.send(&Req::pay("k")).assert_replayed(201);
     assert_eq!(upstream.executions_total(), 2);
+
     let (_, rows) = crate::support::doctor::doctor(&proxy.config.file());
     assert!(
         rows.iter().any(|row| row

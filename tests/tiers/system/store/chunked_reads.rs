@@ -111,6 +111,7 @@ async fn encrypted_records_round_trip_at_chunk_boundaries() {
 async fn large_unknown_record_is_read_in_full() {
     let server = RedisServer::start_with(&[]);
     let store = open_redis(&server).await;
+
     let mine = claim(1, 1);
     let upstream_response = Some(stored_response(body(300_000)));
     let write = mine.finish(Disposition::Unknown {
@@ -127,6 +128,7 @@ async fn large_unknown_record_is_read_in_full() {
             .await,
     );
     assert_eq!(store.read(&mine.id).await.unwrap().unwrap().record, *record);
+
     // A retry needs the whole record, so that it can restore it after an aborted takeover.
     let stored = expect_conflict(
         store
@@ -135,6 +137,7 @@ async fn large_unknown_record_is_read_in_full() {
     )
     .unwrap();
     assert!(stored.is_outcome_unknown() && stored.record == *record);
+
     // A mismatched request does not need the stored response.
     server.command(&["CONFIG", "RESETSTAT"]);
     let stored = expect_conflict(
@@ -151,6 +154,7 @@ async fn large_unknown_record_is_read_in_full() {
 async fn response_is_not_read_unless_needed() {
     let server = RedisServer::start_with(&[]);
     let store = open_redis(&server).await;
+
     let mine = claim(1, 1);
     insert_completed(&store, &mine, body(1 << 20)).await;
     let other_request = claim(1, 2);
@@ -167,6 +171,7 @@ async fn response_is_not_read_unless_needed() {
         );
         assert_eq!((server.calls("set"), server.calls("getrange")), (1, 1));
     }
+
     server.command(&["CONFIG", "RESETSTAT"]);
     let other_token = token(9);
     for write in [mine.renew(), mark_unknown(&mine), Write::Delete] {
@@ -180,6 +185,7 @@ async fn response_is_not_read_unless_needed() {
             matches!(stored.record.state, State::Completed(_)) && stored.record.token == mine.token
         );
     }
+
     let own = expect_conflict(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await).unwrap();
     assert_eq!(own.record.token, mine.token);
     assert_eq!(
@@ -219,6 +225,7 @@ async fn record_deleted_during_read_is_an_error() {
     let relay = FaultRelay::start(server.address());
     let mine = claim(1, 1);
     let reading = start_stalled_read(&server, &relay, &mine).await;
+
     assert_eq!(server.command(&["DEL", &redis_key(&mine)]), ":1\r\n");
     relay.restore();
     assert!(matches!(
@@ -240,11 +247,13 @@ async fn record_replaced_during_read_is_not_mixed() {
     let reading = start_stalled_read(&server, &relay, &mine).await;
     // Replace the record with another of the same length.
     let direct = open_redis(&server).await;
+
     expect_applied(
         direct
             .swap(&mine.id, Expect::AnyState(mine.token), &Write::Delete)
             .await,
     );
+
     let next = Claim {
         token: token(2),
         ..mine.clone()
@@ -255,6 +264,7 @@ async fn record_replaced_during_read_is_not_mixed() {
         reading.await.unwrap(),
         Err(StoreError::NotLoaded(LoadError::Disappeared))
     ));
+
     let stored = expect_conflict(
         direct
             .swap(&mine.id, Expect::Absent, &retry(&mine).acquire())
@@ -294,6 +304,7 @@ async fn failed_chunk_read_is_indeterminate() {
     }))
     .await
     .unwrap();
+
     let mine = claim(1, 1);
     insert_completed(&store, &mine, body(1 << 20)).await;
     set_user(&server, "oncegate", &format!("{REQUIRED_ACL} -strlen"));
@@ -305,6 +316,7 @@ async fn failed_chunk_read_is_indeterminate() {
         matches!(read, Err(StoreError::Indeterminate(_))),
         "{read:?}"
     );
+
     set_user(&server, "oncegate", REQUIRED_ACL);
     let attempt = async || {
         store
@@ -319,6 +331,7 @@ async fn failed_chunk_read_is_indeterminate() {
 async fn concurrent_readers_all_get_complete_records() {
     let server = RedisServer::start_with(&[]);
     let store = open_redis(&server).await;
+
     for number in 0..8 {
         insert_completed(&store, &claim(number, 1), body((1 << 20) + number as usize)).await;
     }
@@ -347,6 +360,7 @@ async fn huge_invalid_value_is_rejected_without_reading_it() {
     const SIZE: &str = "60000000";
     let server = RedisServer::start_with(&[]);
     let store = open_redis(&server).await;
+
     let mine = claim(1, 1);
     let fill = "return redis.call('SET', KEYS[1], string.rep('x', ARGV[1]), 'PX', 86400000)";
     let bytes_transferred = || {
@@ -365,14 +379,17 @@ async fn huge_invalid_value_is_rejected_without_reading_it() {
         server.command(&["EVAL", fill, "1", &redis_key(&mine), SIZE]),
         "+OK\r\n"
     );
+
     let before = bytes_transferred();
     let claimed = store.swap(&mine.id, Expect::Absent, &mine.acquire()).await;
     assert!(
         matches!(claimed, Err(StoreError::Corrupt(_))),
         "{claimed:?}"
     );
+
     let read = store.read(&mine.id).await;
     assert!(matches!(read, Err(StoreError::Corrupt(_))), "{read:?}");
+
     let written = store
         .swap(&mine.id, Expect::HeldBy(mine.token), &complete(&mine, "x"))
         .await;
@@ -380,6 +397,7 @@ async fn huge_invalid_value_is_rejected_without_reading_it() {
         matches!(written, Err(StoreError::Corrupt(_))),
         "{written:?}"
     );
+
     expect_applied(
         store
             .swap(&mine.id, Expect::Unreadable, &Write::Delete)
@@ -397,6 +415,7 @@ async fn huge_invalid_value_is_rejected_without_reading_it() {
 async fn trailing_garbage_makes_a_large_record_unreadable() {
     let server = RedisServer::start_with(&[]);
     let store = open_redis(&server).await;
+
     let (good, bad) = (claim(1, 1), claim(2, 1));
     insert_completed(&store, &good, body(1 << 20)).await;
     insert_completed(&store, &bad, body(1 << 20)).await;
@@ -411,12 +430,14 @@ async fn trailing_garbage_makes_a_large_record_unreadable() {
         ),
         "{read:?}"
     );
+
     expect_applied(
         store
             .swap(&bad.id, Expect::Unreadable, &Write::Delete)
             .await,
     );
     assert_eq!(store.read(&bad.id).await.unwrap(), None);
+
     let stored = expect_conflict(
         store
             .swap(&good.id, Expect::Unreadable, &Write::Delete)

@@ -21,10 +21,12 @@ fn instance_that_started_without_the_store_is_checked_before_its_first_claim() {
     let (mut redis, upstream) = (RedisServer::start(), Upstream::payments());
     let url = redis.url();
     let builder = || Proxy::builder(&upstream).store(&url);
+
     builder()
         .start()
         .send(&tenant_request("k1"))
         .assert_executed(201);
+
     redis.kill();
     let same = builder().skip_ready_wait().start();
     let mut changed = builder()
@@ -35,6 +37,7 @@ fn instance_that_started_without_the_store_is_checked_before_its_first_claim() {
     changed
         .send(&tenant_request("k1"))
         .assert_problem(503, "store-unavailable", "not-executed");
+
     redis.restart();
     changed.wait_event("draining");
     changed
@@ -42,6 +45,7 @@ fn instance_that_started_without_the_store_is_checked_before_its_first_claim() {
         .assert_problem(503, "store-unavailable", "not-executed");
     assert_eq!(changed.wait_exit(DEADLINE), 78);
     assert!(changed.log_count("[defaults]: `scope`") > 0 && changed.log_count(ACCEPT_FLAG) > 0);
+
     same.send_until_settled(&tenant_request("k1"))
         .assert_replayed(201);
     assert_eq!(upstream.executions("k1"), 1);
@@ -52,6 +56,7 @@ fn shadow_only_instance_does_not_start_to_enforce_while_the_store_is_down() {
     let (mut redis, upstream) = (RedisServer::start(), Upstream::payments());
     let builder = Proxy::builder(&upstream).store(&redis.url());
     let proxy = builder.clone().defaults("mode = \"shadow\"").start();
+
     assert_eq!(stored_settings(&redis), "$-1\r\n");
     redis.kill();
     assert!(
@@ -60,9 +65,11 @@ fn shadow_only_instance_does_not_start_to_enforce_while_the_store_is_down() {
             .unwrap_err()
             .contains("cannot compare")
     );
+
     redis.restart();
     proxy.wait_until("the reload succeeds", || proxy.reload(&builder).is_ok());
     assert!(stored_settings(&redis).contains("header:authorization"));
+
     // The way back needs no store.
     redis.kill();
     proxy
@@ -94,10 +101,12 @@ fn restored_settings_do_not_replace_later_ones() {
     };
     let stale = builder().defaults(OTHER_SCOPE).flag(ACCEPT_FLAG).start();
     stale.sigstop();
+
     // Discard any poll that Redis has not read yet.
     redis.command(&["CLIENT", "KILL", "TYPE", "normal"]);
     redis.command(&["FLUSHALL"]);
     let _current = builder().start();
+
     let later = stored_settings(&redis);
     stale.sigcont();
     stale.wait_log_text("data loss detected");
@@ -111,11 +120,13 @@ fn unreadable_settings_are_replaced_only_with_the_flag() {
     let builder = Proxy::builder(&upstream).store(&redis.url());
     redis.command(&["SET", "oncegate:settings", "{"]);
     let (code, log) = builder.start_expecting_exit();
+
     assert!(
         code == 78 && log.contains("the settings in the store are damaged"),
         "{log}"
     );
     assert_eq!(stored_settings(&redis), "$1\r\n{\r\n");
+
     drop(builder.clone().flag(ACCEPT_FLAG).start());
     builder
         .start()
@@ -133,6 +144,7 @@ fn only_one_of_two_configurations_initialises_a_store() {
         builder.write();
         Proxy::spawn(builder)
     });
+
     let results = proxies.each_ref().map(|proxy| {
         proxy.wait_log("a result", |event| {
             ["ready", "fatal error, exiting"]

@@ -32,6 +32,7 @@ fn entries(server: &RedisServer) -> usize {
 #[tokio::test]
 async fn completions_and_replays_leave_few_entries() {
     let (server, store) = indexed_redis().await;
+
     for number in 0..100 {
         execute(&store, &last(number, 1)).await;
     }
@@ -43,6 +44,7 @@ async fn completions_and_replays_leave_few_entries() {
     // Another instance prunes what an idle or dead one left.
     assert_eq!(indexed(&*open_redis(&server).await).await, Some(vec![]));
     assert_eq!(entries(&server), 0);
+
     for number in 0..100 {
         expect_conflict(
             store
@@ -67,12 +69,14 @@ async fn completions_and_replays_leave_few_entries() {
 #[tokio::test]
 async fn late_removal_keeps_a_new_claim_of_the_same_id() {
     let (server, store) = indexed_redis().await;
+
     let id = acquire(&store, &last(1, 1)).await;
     expect_applied(
         store
             .swap(&id, Expect::HeldBy(token(1)), &Write::Delete)
             .await,
     );
+
     acquire(&*open_redis(&server).await, &last(1, 2)).await;
     for number in 2..40 {
         execute(&store, &last(number, 1)).await;
@@ -84,6 +88,7 @@ async fn late_removal_keeps_a_new_claim_of_the_same_id() {
 #[tokio::test]
 async fn duplicates_of_a_running_claim_do_not_hide_it_or_repeat_it() {
     let (_server, store) = indexed_redis().await;
+
     let ids = [
         acquire(&store, &last(1, 1)).await,
         acquire(&store, &last(2, 1)).await,
@@ -166,6 +171,7 @@ async fn index_failure_changes_no_swap_and_is_repaired() {
 #[tokio::test]
 async fn index_is_rebuilt_on_a_full_redis_and_listed_on_a_read_only_one() {
     let (server, store) = indexed_redis().await;
+
     let (open, done) = (
         acquire(&store, &last(1, 1)).await,
         acquire(&store, &last(2, 1)).await,
@@ -182,6 +188,7 @@ async fn index_is_rebuilt_on_a_full_redis_and_listed_on_a_read_only_one() {
             )
             .await,
     );
+
     server.command(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
     assert_eq!(indexed(&store).await, Some(vec![open]));
 }
@@ -189,6 +196,7 @@ async fn index_is_rebuilt_on_a_full_redis_and_listed_on_a_read_only_one() {
 #[tokio::test]
 async fn interrupted_rebuild_is_finished_by_another_instance() {
     let (server, store) = indexed_redis().await;
+
     server.command(&[
         "EVAL",
         "for i = 1, 40000 do redis.call('SET', 'other:' .. i, '') end",
@@ -198,6 +206,7 @@ async fn interrupted_rebuild_is_finished_by_another_instance() {
     for number in 0..40 {
         expected.push(acquire(&store, &last(number, 1)).await);
     }
+
     // The second deletion loses what the scan has found so far, so another scan must follow it.
     for _ in 0..2 {
         server.command(&["DEL", INDEX]);
@@ -209,6 +218,7 @@ async fn interrupted_rebuild_is_finished_by_another_instance() {
         }
         assert_eq!(indexed(&store).await, None);
     }
+
     let other = open_redis(&server).await;
     build_index(&other).await;
     assert_eq!(indexed(&other).await, Some(expected));
@@ -243,6 +253,7 @@ async fn index_survives_resharding() {
     let cluster = RedisCluster::start_with_spare(3, 1);
     let (store, mut expected) = claim_on(&cluster).await;
     let slot_of = |number| cluster.slot(&redis_key(&claim(number, 1)));
+
     // New claims in migrating slots go to another primary, and to a node that has no slots yet.
     let migrations = [(30, (cluster.owner(slot_of(30)) + 1) % 3), (31, 3)];
     for (number, to) in migrations {
@@ -250,6 +261,7 @@ async fn index_survives_resharding() {
         expected.push(acquire(&store, &claim(number, 1)).await);
         assert_eq!(indexed(&store).await.as_ref(), Some(&expected));
     }
+
     for (number, to) in migrations {
         cluster.finish_slot_migration(slot_of(number), to);
     }
@@ -264,6 +276,7 @@ async fn index_survives_resharding() {
         Some(&expected),
         "the index moves with its records"
     );
+
     let moved = expected.remove(0);
     expect_applied(
         store
@@ -274,6 +287,7 @@ async fn index_survives_resharding() {
             )
             .await,
     );
+
     store.invalidate_index().await.unwrap();
     expect_rebuilt(&store, &expected).await;
 }
@@ -283,6 +297,7 @@ async fn index_survives_a_failover() {
     let cluster = RedisCluster::start(3, 1);
     let (store, mut expected) = claim_on(&cluster).await;
     cluster.wait_replicated();
+
     let primaries = cluster.primaries();
     cluster.failover((0..6).find(|node| !primaries.contains(node)).unwrap());
     for mine in (30..50).map(|number| claim(number, 1)) {

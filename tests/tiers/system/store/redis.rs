@@ -72,6 +72,7 @@ async fn stuck_worker_does_not_block_other_threads() {
     let store = store::open_with_budget(&settings, &MemoryBudget::new(u64::MAX), &workers)
         .await
         .unwrap();
+
     drop(stop);
     let busy = busy.join().unwrap();
     let mine = claim(1, 1);
@@ -93,6 +94,7 @@ async fn claims_and_replays_run_no_script() {
         );
         server.command(&["CONFIG", "RESETSTAT"]);
     };
+
     for (number, body) in [(1, vec![1; 100]), (2, incompressible_bytes(200_000, 1))] {
         let (mine, retry) = (
             claim(number, 1),
@@ -104,8 +106,10 @@ async fn claims_and_replays_run_no_script() {
         server.command(&["CONFIG", "RESETSTAT"]);
         expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
         assert_native("a claim");
+
         expect_conflict(store.swap(&mine.id, Expect::Absent, &retry.acquire()).await).unwrap();
         assert_native("a concurrent duplicate");
+
         expect_applied(
             store
                 .swap(
@@ -115,6 +119,7 @@ async fn claims_and_replays_run_no_script() {
                 )
                 .await,
         );
+
         server.command(&["CONFIG", "RESETSTAT"]);
         let replayed =
             expect_conflict(store.swap(&mine.id, Expect::Absent, &retry.acquire()).await).unwrap();
@@ -141,6 +146,7 @@ fn delayed_poll_does_not_decrease_the_rollback_counter() {
         ]);
         server.command(&["GET", "counter"])
     };
+
     let counts = [
         poll(["absent", ""], "6"),
         poll(["equal", "6"], "7"),
@@ -165,8 +171,10 @@ async fn renewal_with_lost_reply_does_not_recreate_a_released_record() {
     .await
     .unwrap();
     let operator = open_redis(&server).await;
+
     let (mine, holder) = (claim(1, 1), Expect::HeldBy(token(1)));
     expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
+
     // These two swaps make up a forced release.
     expect_applied(
         operator
@@ -182,6 +190,7 @@ async fn renewal_with_lost_reply_does_not_recreate_a_released_record() {
             .swap(&mine.id, Expect::OutcomeUnknown(mine.token), &Write::Delete)
             .await,
     );
+
     for write in [mine.renew(), mark_unknown(&mine)] {
         relay.lose_reply_to(redis_key(&mine).as_bytes());
         let lost = poll_until(
@@ -199,6 +208,7 @@ async fn renewal_with_lost_reply_does_not_recreate_a_released_record() {
         );
     }
     assert_eq!(relay.lost_replies(), 2);
+
     // A late response is still stored.
     let late = poll_until(async || {
         store
@@ -214,8 +224,10 @@ async fn renewal_with_lost_reply_does_not_recreate_a_released_record() {
 async fn flushed_scripts_are_resent() {
     let server = RedisServer::start_with(&[]);
     let store = open_redis(&server).await;
+
     let mine = claim(1, 1);
     expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
+
     for _ in 0..3 {
         server.command(&["SCRIPT", "FLUSH"]);
         expect_applied(
@@ -223,12 +235,14 @@ async fn flushed_scripts_are_resent() {
                 .swap(&mine.id, Expect::HeldBy(mine.token), &mine.renew())
                 .await,
         );
+
         server.command(&["SCRIPT", "FLUSH"]);
         assert_eq!(
             store.read(&mine.id).await.unwrap().unwrap().record.state,
             State::Claimed
         );
     }
+
     let stats = server.command(&["INFO", "commandstats"]);
     assert!(!stats.contains("script|load"), "{stats}");
 }
@@ -237,13 +251,16 @@ async fn flushed_scripts_are_resent() {
 async fn key_ttl_equals_retention() {
     let server = RedisServer::start_with(&[]);
     let store = open_redis(&server).await;
+
     let mine = claim(1, 1);
     expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
+
     let parse_ttl = |reply: String| reply.trim_start_matches(':').trim().parse::<u64>().unwrap();
     let day = 24 * 3_600_000;
     assert!(
         (day - 60_000..=day).contains(&parse_ttl(server.command(&["PTTL", &redis_key(&mine)])))
     );
+
     let mut brief = claim(2, 1);
     brief.request.retention = Duration::from_micros(1);
     expect_applied(
@@ -366,8 +383,10 @@ async fn invalid_value_is_never_treated_as_free() {
 async fn listing_among_unrelated_keys_is_bounded_and_complete() {
     let server = RedisServer::start_with(&[]);
     let store = open_redis(&server).await;
+
     let fill = "for i = 1, 20000 do redis.call('SET', 'other:' .. i, 'x') end return 1";
     assert_eq!(server.command(&["EVAL", fill, "0"]), ":1\r\n");
+
     // Add a non-record key in this namespace and a record key in another.
     server.command(&["SET", "test:config", "x"]);
     server.command(&[
@@ -379,6 +398,7 @@ async fn listing_among_unrelated_keys_is_bounded_and_complete() {
         let mine = claim(number, 1);
         expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
     }
+
     server.command(&["CONFIG", "RESETSTAT"]);
     let (mut record_ids, mut pages, mut cursor) = (Vec::new(), 0, Some(Cursor::Start));
     while let Some(from) = cursor {
@@ -392,12 +412,14 @@ async fn listing_among_unrelated_keys_is_bounded_and_complete() {
         record_ids.extend(page.records.into_iter().map(|entry| entry.id));
         cursor = page.next;
     }
+
     record_ids.sort_unstable();
     assert_eq!(
         record_ids,
         (0..5).map(|number| claim(number, 1).id).collect::<Vec<_>>()
     );
     assert!(pages > 1, "a single page scanned the whole database");
+
     let stats = server.command(&["INFO", "commandstats"]);
     let calls = |name: &str| {
         stats
@@ -469,12 +491,14 @@ async fn revoked_permission_stops_claims_until_restored() {
         }))
         .await
         .unwrap();
+
         let (running, new) = (claim(1, 1), claim(2, 1));
         expect_applied(
             store
                 .swap(&running.id, Expect::Absent, &running.acquire())
                 .await,
         );
+
         set_user(&server, "oncegate", &format!("{REQUIRED_ACL} {lost}"));
         // `SET` is still allowed, so new claims would succeed but could not be renewed, and in most
         // cases not completed.
@@ -490,6 +514,7 @@ async fn revoked_permission_stops_claims_until_restored() {
             matches!(swapped, Err(StoreError::Refused(_))),
             "{lost}: {swapped:?}"
         );
+
         for _ in 0..3 {
             let swapped = store.swap(&new.id, Expect::Absent, &new.acquire()).await;
             let Err(StoreError::Refused(refusal)) = swapped else {
@@ -500,6 +525,7 @@ async fn revoked_permission_stops_claims_until_restored() {
                 text.contains("lacks a permission") && text.contains("ACL SETUSER"),
                 "{lost}: {text}"
             );
+
             let pinged = store.ping().await;
             assert!(
                 matches!(pinged, Err(StoreError::Refused(_))),
@@ -511,6 +537,7 @@ async fn revoked_permission_stops_claims_until_restored() {
             ":0\r\n",
             "{lost}"
         );
+
         set_user(&server, "oncegate", REQUIRED_ACL);
         poll_until(async || store.ping().await.ok()).await;
         expect_applied(
@@ -537,8 +564,10 @@ async fn revoked_ping_permission_stops_claims_immediately() {
     }))
     .await
     .unwrap();
+
     set_user(&server, "oncegate", &format!("{REQUIRED_ACL} -ping"));
     assert!(matches!(store.ping().await, Err(StoreError::Refused(_))));
+
     let mine = claim(1, 1);
     let swapped = store.swap(&mine.id, Expect::Absent, &mine.acquire()).await;
     let Err(StoreError::Refused(refusal)) = swapped else {
@@ -549,6 +578,7 @@ async fn revoked_ping_permission_stops_claims_immediately() {
         text.contains("ping") && text.contains("ACL SETUSER"),
         "{text}"
     );
+
     set_user(&server, "oncegate", REQUIRED_ACL);
     poll_until(async || store.ping().await.ok()).await;
     expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
@@ -657,12 +687,14 @@ async fn store_opens_before_redis_is_available() {
     let address = address_of(&server);
     server.kill();
     let store = open(Location::Redis(address)).await.unwrap();
+
     let mine = claim(1, 1);
     let started = Instant::now();
     assert!(matches!(
         store.ping().await,
         Err(StoreError::Unreachable(_))
     ));
+
     let swapped = store.swap(&mine.id, Expect::Absent, &mine.acquire()).await;
     assert!(
         matches!(swapped, Err(StoreError::Unreachable(_))),
@@ -673,6 +705,7 @@ async fn store_opens_before_redis_is_available() {
         "operations must fail fast while Redis is down: {:?}",
         started.elapsed()
     );
+
     server.restart();
     poll_until(async || store.ping().await.ok()).await;
     expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
@@ -682,6 +715,7 @@ async fn store_opens_before_redis_is_available() {
 async fn acknowledged_writes_survive_redis_restart() {
     let mut server = RedisServer::start();
     let store = open_redis(&server).await;
+
     for number in 0..20 {
         let mine = claim(number, 1);
         expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
@@ -697,6 +731,7 @@ async fn acknowledged_writes_survive_redis_restart() {
             );
         }
     }
+
     server.restart();
     poll_until(async || store.ping().await.ok()).await;
     for number in 0..20 {
@@ -720,6 +755,7 @@ async fn acknowledged_writes_survive_redis_restart() {
 async fn timed_out_write_is_indeterminate() {
     let server = RedisServer::start_with(&[]);
     let store = open_with_timeout(&server, Duration::from_secs(1)).await;
+
     let mine = claim(1, 1);
     store.ping().await.unwrap();
     server.pause();
@@ -735,6 +771,7 @@ async fn timed_out_write_is_indeterminate() {
         elapsed >= Duration::from_secs(1) && elapsed < Duration::from_secs(5),
         "{elapsed:?}"
     );
+
     // Redis applied the write after resuming, so a retry finds its own token.
     let stored =
         poll_until(
@@ -753,6 +790,7 @@ async fn timed_out_write_is_indeterminate() {
 async fn write_on_broken_connection_is_indeterminate_immediately() {
     let mut server = RedisServer::start_with(&[]);
     let store = open_redis(&server).await;
+
     server.pause();
     let pending = tokio::spawn({
         let store = Arc::clone(&store);
@@ -762,6 +800,7 @@ async fn write_on_broken_connection_is_indeterminate_immediately() {
                 .await
         }
     });
+
     // Give the command time to reach the suspended server's socket.
     tokio::time::sleep(Duration::from_millis(100)).await;
     let started = Instant::now();
@@ -796,6 +835,7 @@ async fn unresponsive_redis_is_marked_down_and_recovers() {
 async fn unsafe_setting_at_runtime_suspends_the_store() {
     let mut server = RedisServer::start();
     let store = open_redis(&server).await;
+
     server.command(&["CONFIG", "SET", "maxmemory-policy", "volatile-ttl"]);
     server.command(&["CLIENT", "KILL", "TYPE", "normal"]);
     let message = poll_until(async || match store.ping().await {
@@ -804,11 +844,13 @@ async fn unsafe_setting_at_runtime_suspends_the_store() {
     })
     .await;
     assert!(message.contains("volatile-ttl"), "{message}");
+
     let mine = claim(1, 1);
     assert!(matches!(
         store.swap(&mine.id, Expect::Absent, &mine.acquire()).await,
         Err(StoreError::Refused(_))
     ));
+
     server.command(&["CONFIG", "SET", "maxmemory-policy", "noeviction"]);
     poll_until(async || store.ping().await.ok()).await;
     expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
@@ -819,6 +861,7 @@ async fn unsafe_setting_at_runtime_suspends_the_store() {
 async fn primary_demoted_to_replica_is_rejected() {
     let server = RedisServer::start_with(&[]);
     let store = open_redis(&server).await;
+
     let (mine, new) = (claim(1, 1), claim(2, 1));
     expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
     expect_applied(
@@ -830,6 +873,7 @@ async fn primary_demoted_to_replica_is_rejected() {
             )
             .await,
     );
+
     server.command(&["REPLICAOF", "127.0.0.1", "1"]);
     let swapped = store.swap(&new.id, Expect::Absent, &new.acquire()).await;
     let Err(StoreError::Refused(refusal)) = swapped else {
@@ -840,6 +884,7 @@ async fn primary_demoted_to_replica_is_rejected() {
         text.contains("READONLY") && text.contains("primary"),
         "{text}"
     );
+
     poll_until(async || match store.ping().await {
         Err(StoreError::Refused(refusal)) => {
             let is_replica = refusal.message.contains("this Redis is a slave");
@@ -856,6 +901,7 @@ async fn primary_demoted_to_replica_is_rejected() {
 async fn full_redis_rejects_only_new_claims() {
     let server = RedisServer::start_with(&[]);
     let store = open_redis(&server).await;
+
     let (paid, running, new) = (claim(1, 1), claim(2, 1), claim(3, 1));
     for mine in [&paid, &running] {
         expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
@@ -869,12 +915,14 @@ async fn full_redis_rejects_only_new_claims() {
             )
             .await,
     );
+
     server.command(&["CONFIG", "SET", "maxmemory", "1"]);
     let swapped = store.swap(&new.id, Expect::Absent, &new.acquire()).await;
     assert!(
         matches!(swapped, Err(StoreError::Suspended(SuspendReason::Full))),
         "{swapped:?}"
     );
+
     let stored = expect_conflict(
         store
             .swap(&paid.id, Expect::Absent, &claim(1, 2).acquire())
@@ -885,6 +933,7 @@ async fn full_redis_rejects_only_new_claims() {
         stored.record.state,
         State::Completed(stored_response("paid"))
     );
+
     expect_applied(
         store
             .swap(&running.id, Expect::HeldBy(running.token), &running.renew())
@@ -911,8 +960,10 @@ async fn namespaces_are_isolated() {
         ..settings(Location::Redis(address_of(&server)))
     };
     let second = store::open(&other).await.unwrap();
+
     expect_applied(first.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
     expect_applied(second.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
+
     // Each namespace has a record and an index.
     assert!(
         server.command(&["DBSIZE"]).starts_with(":4"),

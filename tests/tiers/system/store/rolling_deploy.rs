@@ -219,6 +219,7 @@ fn doctor_compares(backend: &Backend) {
 #[test]
 fn only_the_first_start_in_a_namespace_logs_its_initialisation() {
     let (redis, upstream) = (RedisServer::start(), Upstream::payments());
+
     for (namespace, count, status) in [
         ("one", 1, "executed"),
         ("one", 0, "replayed"),

@@ -41,6 +41,7 @@ async fn repeated_claim_waits_for_replicas() {
     .await
     .unwrap();
     poll_until(async || with_wait.ping().await.ok()).await;
+
     redis.replicas[0].pause();
     let mine = claim(1, 1);
     // Simulate an earlier attempt whose reply was lost.
@@ -49,6 +50,7 @@ async fn repeated_claim_waits_for_replicas() {
             .swap(&mine.id, Expect::Absent, &mine.acquire())
             .await,
     );
+
     let repeated = with_wait
         .swap(&mine.id, Expect::Absent, &mine.acquire())
         .await;
@@ -56,6 +58,7 @@ async fn repeated_claim_waits_for_replicas() {
         matches!(repeated, Err(StoreError::Indeterminate(_))),
         "{repeated:?}"
     );
+
     // A conflict with another owner's record does not wait for replicas.
     let other = poll_until(async || {
         with_wait
@@ -69,6 +72,7 @@ async fn repeated_claim_waits_for_replicas() {
     })
     .await;
     assert_eq!(expect_conflict(Ok(other)).unwrap().record.token, mine.token);
+
     redis.replicas[0].resume();
     let stored = poll_until(async || {
         with_wait
@@ -81,6 +85,7 @@ async fn repeated_claim_waits_for_replicas() {
         expect_conflict(Ok(stored)).unwrap().record.token,
         mine.token
     );
+
     expect_applied(
         with_wait
             .swap(
@@ -103,12 +108,14 @@ async fn repeated_completion_waits_for_replicas() {
     ))
     .await
     .unwrap();
+
     let mine = claim(1, 1);
     expect_applied(
         with_wait
             .swap(&mine.id, Expect::Absent, &mine.acquire())
             .await,
     );
+
     redis.replicas[0].pause();
     expect_applied(
         without_wait
@@ -119,6 +126,7 @@ async fn repeated_completion_waits_for_replicas() {
             )
             .await,
     );
+
     let again = with_wait
         .swap(
             &mine.id,
@@ -130,6 +138,7 @@ async fn repeated_completion_waits_for_replicas() {
         matches!(again, Err(StoreError::Indeterminate(_))),
         "{again:?}"
     );
+
     // Renewals and releases do not wait.
     let other = claim(2, 2);
     expect_applied(
@@ -147,6 +156,7 @@ async fn repeated_completion_waits_for_replicas() {
             .swap(&other.id, Expect::HeldBy(other.token), &Write::Delete)
             .await,
     );
+
     redis.replicas[0].resume();
     poll_until(async || {
         match with_wait
@@ -175,6 +185,7 @@ async fn wait_replicas_requires_wait_permission() {
     set_user(&redis.primary, &format!("{BASE_ACL} +wait"));
     let settings = wait_for_replica_settings(Location::Redis(address), STORE_TIMEOUT);
     let store = store::open(&settings).await.unwrap();
+
     let mine = claim(1, 1);
     expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
     expect_applied(
@@ -191,6 +202,7 @@ async fn wait_replicas_requires_wait_permission() {
             )
             .await,
     );
+
     set_user(&redis.primary, BASE_ACL);
     match store::open(&settings).await {
         Err(OpenError::Unusable(reason)) => assert!(
@@ -212,6 +224,7 @@ async fn records_are_routed_correctly_during_slot_migration() {
         // A node that does not serve the slot replies with MOVED or ASK.
         cluster.nodes[node].command(&["EXISTS", &redis_key(claim)]) == ":1\r\n"
     };
+
     for number in [0, 11, 22, 33, 44, 55] {
         let (old, new) = (claim(number, 1), claim(number, 2));
         let slot = cluster.slot(&redis_key(&old));
@@ -219,6 +232,7 @@ async fn records_are_routed_correctly_during_slot_migration() {
         if number % 2 == 0 {
             expect_applied(store.swap(&old.id, Expect::Absent, &old.acquire()).await);
         }
+
         cluster.begin_slot_migration(slot, to);
         if number % 2 == 0 {
             // An existing record stays on the source node and still blocks new claims.
@@ -261,8 +275,10 @@ async fn records_are_routed_correctly_during_slot_migration() {
                 oncegate_core::idempotency::State::Completed(stored_response(vec![1; 100_000]))
             );
         }
+
         cluster.finish_slot_migration(slot, to);
         assert!(is_at(to, &old));
+
         let stored =
             expect_conflict(store.swap(&new.id, Expect::Absent, &new.acquire()).await).unwrap();
         assert!(matches!(
@@ -282,6 +298,7 @@ async fn claims_wait_for_the_replica_of_the_node_that_stores_them() {
     );
     let store = store::open(&settings).await.unwrap();
     poll_until(async || store.ping().await.ok()).await;
+
     // The partition belongs to node 0, but new records go to node 1, whose replica is node 3.
     let mine = claim(1, 1);
     cluster.begin_slot_migration(cluster.slot(&redis_key(&mine)), 1);
@@ -291,6 +308,7 @@ async fn claims_wait_for_the_replica_of_the_node_that_stores_them() {
         matches!(unreplicated, Err(StoreError::Indeterminate(_))),
         "{unreplicated:?}"
     );
+
     cluster.nodes[3].resume();
     let stored = poll_until(async || {
         store
@@ -308,6 +326,7 @@ async fn claims_wait_for_the_replica_of_the_node_that_stores_them() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn primary_with_only_the_slot_of_one_partition_waits_for_its_replica() {
     let cluster = RedisCluster::start_with_spare(1, 3);
+
     let mine = claim(1, 1);
     cluster.move_slot(cluster.slot(&redis_key(&mine)), 1);
     for (replica, primary) in [(2, 0), (3, 1)] {
@@ -316,6 +335,7 @@ async fn primary_with_only_the_slot_of_one_partition_waits_for_its_replica() {
             "+OK\r\n"
         );
     }
+
     cluster.wait_replicated();
     let settings = wait_for_replica_settings(
         cluster_location(&cluster, Credentials::default()),
@@ -345,8 +365,10 @@ async fn cluster_needs_exactly_the_documented_permissions() {
         STORE_TIMEOUT,
     );
     let store = store::open(&settings).await.unwrap();
+
     let mine = claim(1, 1);
     expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
+
     let slot = cluster.slot(&redis_key(&mine));
     cluster.begin_slot_migration(slot, (cluster.owner(slot) + 1) % 3);
     expect_applied(
@@ -358,6 +380,7 @@ async fn cluster_needs_exactly_the_documented_permissions() {
             )
             .await,
     );
+
     cluster.finish_slot_migration(slot, (cluster.owner(slot) + 1) % 3);
     expect_conflict(
         store
@@ -365,6 +388,7 @@ async fn cluster_needs_exactly_the_documented_permissions() {
             .await,
     )
     .unwrap();
+
     for permission in all.split(' ').filter(|permission| *permission != "+select") {
         set_all(
             &all.split(' ')
@@ -388,12 +412,14 @@ async fn listing_covers_every_node() {
     let store = open(cluster_location(&cluster, Credentials::default()))
         .await
         .unwrap();
+
     let mut inserted = std::collections::BTreeSet::new();
     for number in 0..60 {
         let mine = claim(number, 1);
         expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
         inserted.insert(mine.id);
     }
+
     let mut cursor = Cursor::Start;
     let mut listed = std::collections::BTreeSet::new();
     loop {
@@ -409,6 +435,7 @@ async fn listing_covers_every_node() {
         }
     }
     assert_eq!(listed, inserted);
+
     let beyond: Cursor = "s3-0".parse().unwrap();
     assert_eq!(store.list(Selection::All, &beyond, 7).await.unwrap(), None);
 }

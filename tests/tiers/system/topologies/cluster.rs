@@ -14,12 +14,14 @@ fn records_are_distributed_across_nodes() {
     let upstream = Upstream::payments();
     let proxy = proxy_on(&cluster.url(), &upstream).start();
     let keys: Vec<_> = (0..30).map(|number| format!("k{number}")).collect();
+
     for key in &keys {
         proxy.send(&Req::pay(key)).assert_executed(201);
     }
     for key in &keys {
         proxy.send(&Req::pay(key)).assert_replayed(201);
     }
+
     let found: Vec<_> = cluster
         .nodes
         .iter()
@@ -29,6 +31,7 @@ fn records_are_distributed_across_nodes() {
         found.iter().all(|count| *count > 0) && found.iter().sum::<usize>() == 30,
         "{found:?}"
     );
+
     // One seed node is enough to discover the cluster.
     let seed = format!("redis+cluster://127.0.0.1:{}", cluster.nodes[2].port());
     let other = proxy_on(&seed, &upstream).start();
@@ -45,6 +48,7 @@ fn unknown_records_are_found_by_reference_on_every_node() {
     let proxy = proxy_on(&cluster.url(), &upstream)
         .defaults("reference = [\"key\"]")
         .start();
+
     for key in (10..40).map(|number| format!("order-{number}")) {
         let problem = proxy
             .send(&Req::pay(&key))
@@ -76,6 +80,7 @@ fn killed_primary_fails_over_without_duplicates() {
     let proxy = proxy_on(&cluster.url(), &upstream)
         .set("store", "wait_replicas = 1")
         .start();
+
     let load = under_load(&proxy, &upstream, || {
         cluster.nodes[1].kill();
         cluster.wait_healthy();
@@ -96,11 +101,13 @@ fn slot_migration_under_load_causes_no_loss_or_duplicates() {
     let cluster = RedisCluster::start(3, 0);
     let upstream = Upstream::payments();
     let proxy = proxy_on(&cluster.url(), &upstream).start();
+
     for number in 0..20 {
         proxy
             .send(&Req::pay(&format!("before{number}")))
             .assert_executed(201);
     }
+
     let load = under_load(&proxy, &upstream, || {
         for node in 0..3 {
             for slot in cluster.used_slots(node).into_iter().take(12) {
@@ -112,6 +119,7 @@ fn slot_migration_under_load_causes_no_loss_or_duplicates() {
     });
     assert_eq!((load.unknown, proxy.log_count("data loss")), (0, 0));
     expect_replays(&proxy, &upstream, &load);
+
     for number in 0..20 {
         proxy
             .send(&Req::pay(&format!("before{number}")))
@@ -127,14 +135,17 @@ fn node_outage_does_not_bypass_records_on_other_nodes() {
     let proxy = proxy_on(&cluster.url(), &upstream)
         .defaults("store_down = \"bypass\"")
         .start();
+
     for number in 0..30 {
         proxy
             .send(&Req::pay(&format!("k{number}")))
             .assert_executed(201);
     }
+
     let reachable = cluster.nodes[1].record_keys().len() + cluster.nodes[2].record_keys().len();
     cluster.nodes[0].kill();
     proxy.wait_not_ready();
+
     let retries: Vec<_> = (0..30)
         .map(|number| proxy.send(&Req::pay(&format!("k{number}"))))
         .collect();
@@ -160,14 +171,17 @@ fn unfinished_slot_migration_does_not_block_requests() {
     cluster.begin_slot_migration(slot, (owner + 1) % 3);
     // As the first instance on this cluster, it creates the epochs.
     let proxy = proxy_on(&cluster.url(), &upstream).start();
+
     for number in 0..12 {
         proxy
             .send(&Req::pay(&format!("k{number}")))
             .assert_executed(201);
     }
+
     let slot = cluster.used_slots(owner).pop().unwrap();
     cluster.begin_slot_migration(slot, (owner + 1) % 3);
     assert_eq!(list_all(&proxy, "limit=500").len(), 12);
+
     for number in 0..12 {
         proxy
             .send(&Req::pay(&format!("k{number}")))
@@ -180,8 +194,10 @@ fn node_outage_returns_503_only_for_its_keys() {
     let mut cluster = RedisCluster::start(3, 0);
     let upstream = Upstream::payments();
     let proxy = proxy_on(&cluster.url(), &upstream).start();
+
     cluster.nodes[0].kill();
     proxy.wait_not_ready();
+
     let statuses: Vec<_> = (0..30)
         .map(|number| proxy.send(&Req::pay(&format!("k{number}"))).status)
         .collect();
@@ -196,6 +212,7 @@ fn node_outage_returns_503_only_for_its_keys() {
         "{statuses:?}"
     );
     assert_eq!(upstream.executions_total(), count(201));
+
     cluster.nodes[0].restart();
     proxy.wait_ready();
     for number in 0..30 {
@@ -231,6 +248,7 @@ fn primaries_hold_equal_shares_before_and_after_a_rebalance_under_load() {
     let cluster = RedisCluster::start_with_spare(3, 1);
     let upstream = Upstream::payments();
     let proxy = long_lease_proxy_on(&cluster.url(), &upstream).start();
+
     parallel(4, |client| {
         for number in 0..500 {
             proxy
@@ -238,12 +256,14 @@ fn primaries_hold_equal_shares_before_and_after_a_rebalance_under_load() {
                 .assert_executed(201);
         }
     });
+
     let records: HashSet<_> = cluster
         .nodes
         .iter()
         .flat_map(RedisServer::record_keys)
         .collect();
     expect_equal_shares(&cluster, 3, &records);
+
     let load = under_load(&proxy, &upstream, || {
         cluster.run_tool("rebalance", &["--cluster-use-empty-masters"])
     });
@@ -260,6 +280,7 @@ fn data_imported_from_a_single_server_is_replayed() {
         RedisCluster::start(3, 0),
         Upstream::payments(),
     );
+
     let pay_all = |url: &str, status| {
         let proxy = proxy_on(url, &upstream).start();
         for number in 0..30 {
@@ -269,12 +290,14 @@ fn data_imported_from_a_single_server_is_replayed() {
         }
         proxy
     };
+
     pay_all(&single.url(), "executed");
     cluster.run_tool(
         "import",
         &["--cluster-from", &format!("127.0.0.1:{}", single.port())],
     );
     let proxy = pay_all(&cluster.url(), "replayed");
+
     proxy.send(&Req::pay("new")).assert_executed(201);
     assert_eq!(
         (upstream.executions_total(), proxy.log_count("data loss")),
@@ -353,10 +376,12 @@ fn wrong_topology_or_password_is_rejected_at_startup() {
     let single = RedisServer::start_with(&[]);
     let upstream = Upstream::payments();
     let (code, log) = proxy_on(&cluster.nodes[0].url(), &upstream).start_expecting_exit();
+
     assert!(
         code == 69 && log.contains("redis+cluster://"),
         "{code}: {log}"
     );
+
     let (code, log) = proxy_on(
         &single.url().replace("redis://", "redis+cluster://"),
         &upstream,
@@ -366,6 +391,7 @@ fn wrong_topology_or_password_is_rejected_at_startup() {
         code == 69 && log.contains("not a cluster node"),
         "{code}: {log}"
     );
+
     let (code, log) = proxy_on(
         &cluster.url().replace("://", "://:wrong-canary@"),
         &upstream,

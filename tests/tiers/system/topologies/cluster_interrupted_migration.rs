@@ -62,6 +62,7 @@ fn failover_of_the_exporting_node_causes_no_duplicate() {
     let builder = proxy_on(&cluster.url(), &upstream).set("store", "wait_replicas = 1");
     let proxy = builder.start();
     cluster.wait_replicated();
+
     let (_, moved) = begin_migrations(&cluster, &proxy, 1);
     cluster.failover(3);
     // Valkey replicates the state of a migration, so a failover does not interrupt it.
@@ -73,6 +74,7 @@ fn failover_of_the_exporting_node_causes_no_duplicate() {
         return;
     }
     expect_refused(&proxy, &upstream, moved);
+
     expect_refused(&builder.skip_ready_wait().start(), &upstream, moved);
     expect_repaired(&cluster, &proxy, &upstream);
 }

@@ -114,6 +114,7 @@ fn flush_quarantines_only_the_flushed_primary() {
         long_lease_proxy_on(&cluster.url(), &upstream).start(),
     ];
     let keys = execute_keys(&cluster, &[&proxies[0], &proxies[1]], "k", 30);
+
     let mut suspended = Vec::new();
     for flushed in [1, 0, 2] {
         cluster.nodes[flushed].command(&["FLUSHALL"]);
@@ -153,6 +154,7 @@ fn empty_restart_quarantines_only_that_primary() {
     let upstream = Upstream::payments();
     let proxy = long_lease_proxy_on(&cluster.url(), &upstream).start();
     let keys = execute_keys(&cluster, &[&proxy], "k", 20);
+
     cluster.nodes[1].restart_empty();
     cluster.wait_healthy();
     proxy.wait_until("data loss is detected", || {
@@ -221,6 +223,7 @@ fn last_claim_is_checked_again_after_clusterdown() {
         let (node, slot) = (&cluster.nodes[2], slot.to_string());
         node.command(&["CONFIG", "RESETSTAT"]);
         assert_eq!(node.command(&["CLUSTER", "DELSLOTS", &slot]), "+OK\r\n");
+
         node.command(&["CLIENT", "KILL", "TYPE", "normal"]);
         wait_for("a rejected read", || {
             node.command(&["INFO", "errorstats"])
@@ -236,6 +239,7 @@ fn nearly_full_node_suspends_only_its_own_keys() {
     let cluster = RedisCluster::start(3, 0);
     let upstream = Upstream::payments();
     let proxy = long_lease_proxy_on(&cluster.url(), &upstream).start();
+
     let keys = execute_keys(&cluster, &[&proxy], "k", 12);
     let node = &cluster.nodes[0];
     let filler = (0..)
@@ -259,6 +263,7 @@ fn nearly_full_node_suspends_only_its_own_keys() {
         event["level"] == "ERROR" && event.to_string().contains("maxmemory")
     });
     expect_suspended(&cluster, &proxy, &upstream, "new", &[0]);
+
     for (key, _) in &keys {
         proxy.send(&tenant_request(key)).assert_replayed(201);
     }
@@ -272,6 +277,7 @@ fn long_node_outage_affects_only_its_own_keys() {
     let mut cluster = RedisCluster::start(3, 0);
     let upstream = Upstream::payments();
     let proxy = long_lease_proxy_on(&cluster.url(), &upstream).start();
+
     // A new instance needs the node that holds the accepted settings, so kill another one.
     let down = (cluster.owner(cluster.slot("oncegate:settings")) + 1) % 3;
     cluster.nodes[down].kill();
@@ -291,6 +297,7 @@ fn long_node_outage_affects_only_its_own_keys() {
             usize::from(response.status == 201),
             "{key}"
         );
+
         if late >= 5 {
             break;
         }
@@ -300,6 +307,7 @@ fn long_node_outage_affects_only_its_own_keys() {
         );
     }
     assert_eq!(upstream.executions_total(), executed);
+
     // An instance started during the outage also uses the healthy nodes.
     let other = long_lease_proxy_on(&cluster.url(), &upstream)
         .skip_ready_wait()
@@ -311,6 +319,7 @@ fn long_node_outage_affects_only_its_own_keys() {
         );
         other.send(&tenant_request(&key)).status == 201
     });
+
     cluster.nodes[down].restart();
     proxy.wait_ready();
     assert!(
@@ -328,6 +337,7 @@ fn migrating_the_counter_neither_causes_nor_hides_data_loss() {
         long_lease_proxy_on(&cluster.url(), &upstream).start(),
         long_lease_proxy_on(&cluster.url(), &upstream).start(),
     ];
+
     let mut keys = execute_keys(&cluster, &[&proxies[0], &proxies[1]], "k", 20);
     // Repeatedly migrate node 1's first partition, which holds its counters, and its last.
     let slots = cluster.partition_slots();
@@ -349,6 +359,7 @@ fn migrating_the_counter_neither_causes_nor_hides_data_loss() {
             proxy.log_text()
         );
     }
+
     cluster.nodes[1].command(&["FLUSHALL"]);
     for (key, _) in &keys {
         let response = proxies[0].send(&tenant_request(key));
@@ -372,6 +383,7 @@ fn promoted_replica_is_monitored_without_false_alarm() {
     let upstream = Upstream::payments();
     let proxy = long_lease_proxy_on(&cluster.url(), &upstream).start();
     let keys = execute_keys(&cluster, &[&proxy], "k", 12);
+
     cluster.failover(4);
     cluster.wait_healthy();
     for (key, _) in &keys {
@@ -379,6 +391,7 @@ fn promoted_replica_is_monitored_without_false_alarm() {
             .send_until_settled(&tenant_request(key))
             .assert_replayed(201);
     }
+
     for number in 0..12 {
         proxy
             .send_until_settled(&tenant_request(&format!("after{number}")))
@@ -389,6 +402,7 @@ fn promoted_replica_is_monitored_without_false_alarm() {
         "{}",
         proxy.log_text()
     );
+
     cluster.nodes[4].command(&["FLUSHALL"]);
     let (mut rejected, before) = (0, upstream.executions_total());
     for (key, _) in &keys {
@@ -403,6 +417,7 @@ fn new_node_is_monitored_once_it_has_slots() {
     let cluster = RedisCluster::start_with_spare(3, 1);
     let upstream = Upstream::payments();
     let proxy = long_lease_proxy_on(&cluster.url(), &upstream).start();
+
     for slot in cluster.partition_slots().into_iter().take(2) {
         cluster.move_slot(slot, 3);
     }
@@ -422,6 +437,7 @@ fn new_node_is_monitored_once_it_has_slots() {
         "{}",
         proxy.log_text()
     );
+
     cluster.nodes[3].command(&["FLUSHALL"]);
     let rejected = keys
         .iter()
@@ -436,6 +452,7 @@ fn operator_release_is_not_data_loss() {
     let cluster = RedisCluster::start(3, 0);
     let (upstream, latch) = Upstream::with_latch();
     let proxy = long_lease_proxy_on(&cluster.url(), &upstream).start();
+
     let mut clients: Vec<_> = (0..6)
         .map(|number| tenant_request(&format!("k{number}")).begin(proxy.address()))
         .collect();
@@ -447,10 +464,12 @@ fn operator_release_is_not_data_loss() {
             .body("{\"reason\": \"a test\", \"force\": true}");
         assert_eq!(release.send(proxy.admin()).status, 200);
     }
+
     latch.open();
     for client in &mut clients {
         client.response().assert_executed(201);
     }
+
     execute_keys(&cluster, &[&proxy], "after", 9);
     assert_eq!(
         proxy.log_count("data loss detected"),
@@ -465,6 +484,7 @@ fn eviction_on_one_node_is_detected() {
     let cluster = RedisCluster::start(3, 0);
     let upstream = Upstream::payments();
     let proxy = long_lease_proxy_on(&cluster.url(), &upstream).start();
+
     execute_keys(&cluster, &[&proxy], "k", 9);
     let node = &cluster.nodes[2];
     let filler = (0..)

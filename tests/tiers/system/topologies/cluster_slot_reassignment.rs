@@ -129,6 +129,7 @@ fn reassigned_slots_of_failed_primary_are_quarantined() {
         let upstream = Upstream::payments();
         let proxies = start_two_proxies(&cluster.url(), &upstream);
         let proxies = [&proxies[0], &proxies[1]];
+
         let keys = execute_keys(&cluster, &proxies, "k", 60);
         cluster.nodes[0].kill();
         if late {
@@ -142,14 +143,17 @@ fn reassigned_slots_of_failed_primary_are_quarantined() {
         expect_quarantined(&proxies, &upstream, &keys[0], Duration::from_secs(10));
         expect_replayed(&proxies, &upstream, &[&keys[1][..], &keys[2][..]].concat());
         expect_loss_reported(&cluster, &proxies, &[1]);
+
         // The quarantine also applies to an instance that starts later.
         let other = long_lease_proxy_on(&cluster.url(), &upstream)
             .skip_ready_wait()
             .start();
         expect_quarantined(&[&other], &upstream, &keys[0], Duration::from_secs(1));
+
         // The failed node returns empty and without slots.
         cluster.nodes[0].restart_empty();
         expect_quarantined(&proxies, &upstream, &keys[0], Duration::from_secs(3));
+
         let all = keys.concat();
         assert_eq!(
             all.iter()
@@ -166,6 +170,7 @@ fn loss_of_middle_slots_is_detected_without_traffic() {
     let upstream = Upstream::payments();
     let proxies = start_two_proxies(&cluster.url(), &upstream);
     let proxies = [&proxies[0], &proxies[1]];
+
     let keys = execute_keys(&cluster, &proxies, "k", 60);
     // Migrate the first and last slot properly. The rest are lost with the node.
     cluster.move_slot(0, 1);
@@ -191,6 +196,7 @@ fn slots_of_emptied_primary_stay_quarantined_when_reassigned() {
         let upstream = Upstream::payments();
         let proxies = start_two_proxies(&cluster.url(), &upstream);
         let proxies = [&proxies[0], &proxies[1]];
+
         let keys = execute_keys(&cluster, &proxies, "k", 60);
         let used = cluster.used_slots(0);
         cluster.nodes[0].restart_empty();
@@ -215,6 +221,7 @@ fn slots_repaired_by_redis_cli_are_quarantined() {
     let upstream = Upstream::payments();
     let proxies = start_two_proxies(&cluster.url(), &upstream);
     let proxies = [&proxies[0], &proxies[1]];
+
     let keys = execute_keys(&cluster, &proxies, "k", 60);
     cluster.nodes[0].kill();
     wait_for("the other nodes to detect the failure", || {
@@ -225,6 +232,7 @@ fn slots_repaired_by_redis_cli_are_quarantined() {
         };
         (sees_failure(1) && sees_failure(2)).then_some(())
     });
+
     cluster.reassign_orphaned_slots(1);
     cluster.wait_healthy();
     expect_quarantined(&proxies, &upstream, &keys[0], Duration::from_secs(10));
@@ -242,11 +250,13 @@ fn slots_taken_from_healthy_primary_without_keys_are_quarantined() {
     let cluster = RedisCluster::start(3, 0);
     let upstream = Upstream::payments();
     let proxy = long_lease_proxy_on(&cluster.url(), &upstream).start();
+
     let keys = execute_keys(&cluster, &[&proxy], "k", 40);
     let slots = cluster.used_slots(0);
     for node in [1, 2, 0] {
         cluster.set_slots(node, &slots, 1);
     }
+
     // The old owner gives up slots that contain keys only to a node with a higher epoch.
     cluster.nodes[1].command(&["CLUSTER", "BUMPEPOCH"]);
     wait_for("the slots to be reassigned", || {
@@ -265,18 +275,21 @@ fn quarantine_follows_slots_across_migrations() {
     let upstream = Upstream::payments();
     let proxies = start_two_proxies(&cluster.url(), &upstream);
     let proxies = [&proxies[0], &proxies[1]];
+
     let keys = execute_keys(&cluster, &proxies, "k", 40);
     let slots = cluster.used_slots(0);
     for slot in &slots {
         cluster.move_slot(*slot, 3);
     }
     expect_replayed(&proxies, &upstream, &keys[0]);
+
     cluster.nodes[3].kill();
     for node in [1, 0, 2] {
         cluster.set_slots(node, &slots, 1);
     }
     cluster.nodes[1].command(&["CLUSTER", "BUMPEPOCH"]);
     expect_quarantined(&proxies, &upstream, &keys[0], Duration::from_secs(8));
+
     // Migrate them again, to a node that has lost nothing.
     for slot in &slots {
         cluster.move_slot(*slot, 2);
@@ -290,9 +303,11 @@ fn flush_of_exporting_node_is_detected_after_the_epoch_has_moved() {
     let cluster = RedisCluster::start(3, 0);
     let upstream = Upstream::payments();
     let proxy = long_lease_proxy_on(&cluster.url(), &upstream).start();
+
     proxy
         .send_until_settled(&Req::pay("k1"))
         .assert_executed(201);
+
     let from = cluster
         .nodes
         .iter()
@@ -317,6 +332,7 @@ fn failover_after_slot_migration_is_not_data_loss() {
     let mut cluster = RedisCluster::start(3, 1);
     let upstream = Upstream::payments();
     let proxy = long_lease_proxy_on(&cluster.url(), &upstream).start();
+
     let keys = execute_keys(&cluster, &[&proxy], "k", 40);
     cluster.move_slot(0, 1);
     let used = cluster.used_slots(0);
@@ -332,6 +348,7 @@ fn failover_after_slot_migration_is_not_data_loss() {
         };
         (offset(0, "master_repl_offset:") == offset(3, "slave_repl_offset:")).then_some(())
     });
+
     // A failure counts as an interruption until the proxy has seen that the migrations have ended.
     cluster.wait_migration_checks(2, 2);
     let before = cluster.primaries();
@@ -339,6 +356,7 @@ fn failover_after_slot_migration_is_not_data_loss() {
     cluster.wait_promoted(&before, 0);
     cluster.wait_healthy();
     expect_replayed(&[&proxy], &upstream, &keys.concat());
+
     for number in 0..30 {
         proxy
             .send_until_settled(&Req::pay(&format!("after{number}")))
@@ -358,6 +376,7 @@ fn removing_a_drained_node_is_not_data_loss() {
     let mut cluster = RedisCluster::start_with_spare(3, 1);
     let upstream = Upstream::payments();
     let proxies = start_two_proxies(&cluster.url(), &upstream);
+
     // Use a spare node with only a few slots, so that draining it is fast.
     let keys = execute_keys(&cluster, &[&proxies[0], &proxies[1]], "k", 30);
     let slots = cluster.used_slots(2);
@@ -371,9 +390,11 @@ fn removing_a_drained_node_is_not_data_loss() {
                 .assert_executed(201);
         }
     }
+
     let map_is_known =
         |proxy: &Proxy| proxy.send_until_settled(&Req::pay(&keys[2][0])).status == 201;
     assert!(proxies.iter().all(map_is_known));
+
     thread::sleep(Duration::from_secs(4));
     cluster.nodes[3].kill();
     expect_replayed(&[&proxies[0], &proxies[1]], &upstream, &keys.concat());
@@ -401,8 +422,10 @@ fn node_emptied_while_no_instance_ran_is_quarantined() {
             .start()
     });
     let proxies = [&proxies[0], &proxies[1]];
+
     expect_quarantined(&proxies, &upstream, &keys[1], Duration::from_secs(8));
     expect_replayed(&proxies, &upstream, &[&keys[0][..], &keys[2][..]].concat());
+
     for proxy in proxies {
         proxy.wait_until("data loss is reported", || {
             proxy.admin_get("/readyz").text().contains("data loss")
@@ -412,6 +435,7 @@ fn node_emptied_while_no_instance_ran_is_quarantined() {
             event["level"] == "ERROR" && event.to_string().contains(&address)
         });
     }
+
     eprintln!("quarantined for at least {:?}", started.elapsed());
     assert_eq!(upstream.executions_total(), 40);
 }
@@ -428,6 +452,7 @@ fn simultaneous_start_on_new_cluster_is_not_data_loss() {
             .defaults("lease = \"30s\"")
     };
     let proxies = [0, 1, 2].map(|_| builder().skip_ready_wait().start());
+
     for proxy in &proxies {
         proxy.wait_ready();
         assert_eq!(proxy.log_count("\"ERROR\""), 0, "{}", proxy.log_text());
@@ -440,6 +465,7 @@ fn instance_with_stale_slot_map_respects_the_quarantine() {
     let mut cluster = RedisCluster::start_with_spare(3, 1);
     let upstream = Upstream::payments();
     let proxies = start_two_proxies(&cluster.url(), &upstream);
+
     let keys = execute_keys(&cluster, &[&proxies[0], &proxies[1]], "k", 40);
     let slots = cluster.used_slots(0);
     // While one instance is suspended, the slots move to another node, lose their keys and move
@@ -449,6 +475,7 @@ fn instance_with_stale_slot_map_respects_the_quarantine() {
         cluster.move_slot(*slot, 3);
     }
     expect_replayed(&[&proxies[0]], &upstream, &keys[0]);
+
     cluster.nodes[3].kill();
     for node in [0, 1, 2] {
         cluster.set_slots(node, &slots, 0);
@@ -460,6 +487,7 @@ fn instance_with_stale_slot_map_respects_the_quarantine() {
     proxies[0].wait_log("the loss", |event| {
         event["level"] == "ERROR" && event.to_string().contains("partitions that lost data")
     });
+
     proxies[1].sigcont();
     expect_quarantined(&[&proxies[1]], &upstream, &keys[0], Duration::from_secs(3));
 }
@@ -470,6 +498,7 @@ fn second_instance_quarantines_only_the_lost_slots() {
     let upstream = Upstream::payments();
     let proxies = start_two_proxies(&cluster.url(), &upstream);
     let proxies = [&proxies[0], &proxies[1]];
+
     let keys = execute_keys(&cluster, &proxies, "k", 60);
     // Suspend one instance until the other has recorded which slots were lost.
     proxies[1].sigstop();
@@ -479,8 +508,10 @@ fn second_instance_quarantines_only_the_lost_slots() {
     proxies[0].wait_log("the loss", |event| {
         event["level"] == "ERROR" && event.to_string().contains("partitions that lost data")
     });
+
     proxies[1].sigcont();
     expect_quarantined(&[proxies[1]], &upstream, &keys[0], Duration::from_secs(3));
+
     let before = cluster.nodes[1].record_keys().len();
     let executed = (0..60)
         .filter(|number| proxies[1].send(&Req::pay(&format!("new{number}"))).status == 201)

@@ -21,6 +21,7 @@ fn unreplicated_claim_returns_503_and_is_released() {
     let mut redis = Replicated::start(1);
     let upstream = Upstream::payments();
     let proxy = proxy_with_wait(&redis, &upstream).start();
+
     proxy.send(&Req::pay("k1")).assert_executed(201);
     redis.replicas[0].pause();
     proxy
@@ -29,8 +30,10 @@ fn unreplicated_claim_returns_503_and_is_released() {
     expect_claim_released(&redis, &upstream, "k2", 1);
     proxy.wait_not_ready();
     proxy.wait_log_text("store.wait_replicas");
+
     // Replays do not need replicas.
     proxy.send(&Req::pay("k1")).assert_replayed(201);
+
     for number in 0..10 {
         proxy.send(&Req::pay(&format!("n{number}"))).assert_problem(
             503,
@@ -38,16 +41,19 @@ fn unreplicated_claim_returns_503_and_is_released() {
             "not-executed",
         );
     }
+
     redis.replicas[0].resume();
     proxy.wait_ready();
     proxy
         .send_until_settled(&Req::pay("k2"))
         .assert_executed(201);
+
     redis.replicas[0].kill();
     proxy
         .send(&Req::pay("k3"))
         .assert_problem(503, "store-unavailable", "not-executed");
     expect_claim_released(&redis, &upstream, "k3", 2);
+
     redis.replicas[0].restart();
     proxy.wait_ready();
     proxy
@@ -70,11 +76,13 @@ fn response_is_unrecorded_until_replicated() {
     let proxy = proxy_with_wait(&redis, &upstream)
         .defaults("lease = \"30s\"")
         .start();
+
     let mut client = Req::pay("k1").begin(proxy.address());
     upstream.wait_requests(1);
     redis.replicas[0].pause();
     latch.open();
     client.response().assert_marked(201, "unrecorded");
+
     redis.replicas[0].resume();
     proxy.wait_log_text("outcome stored after retrying");
     proxy
@@ -94,9 +102,11 @@ fn too_few_replicas_return_503_and_extra_replicas_warn() {
         .skip_ready_wait()
         .start();
     three.wait_log_text("2 replicas are connected and store.wait_replicas is 3");
+
     three
         .send(&Req::pay("k1"))
         .assert_problem(503, "store-unavailable", "not-executed");
+
     three.wait_not_ready();
     one.send_until_settled(&Req::pay("k1")).assert_executed(201);
     assert_eq!(upstream.executions("k1"), 1);
@@ -118,11 +128,13 @@ fn full_redis_still_replicates_outcomes() {
     let redis = Replicated::start(1);
     let (upstream, latch) = Upstream::with_latch();
     let proxy = proxy_with_wait(&redis, &upstream).start();
+
     let mut client = Req::pay("k1").begin(proxy.address());
     upstream.wait_requests(1);
     redis.primary.command(&["CONFIG", "SET", "maxmemory", "1"]);
     latch.open();
     client.response().assert_executed(201);
+
     proxy.send(&Req::pay("k1")).assert_replayed(201);
     proxy
         .send(&Req::pay("k2"))
@@ -137,11 +149,13 @@ fn replays_work_and_nothing_is_bypassed_during_long_replica_outage() {
     let bypassing = proxy_with_wait(&redis, &upstream)
         .defaults("store_down = \"bypass\"")
         .start();
+
     rejecting.send(&Req::pay("k1")).assert_executed(201);
     redis.replicas[0].pause();
     rejecting
         .send(&Req::pay("k2"))
         .assert_problem(503, "store-unavailable", "not-executed");
+
     // A slow start also logs this message.
     let unverified =
         || [&rejecting, &bypassing].map(|proxy| proxy.log_count("new claims suspended"));
@@ -154,6 +168,7 @@ fn replays_work_and_nothing_is_bypassed_during_long_replica_outage() {
         }
         rejecting.send(&Req::pay("k1")).assert_replayed(201);
         bypassing.send(&Req::pay("k1")).assert_replayed(201);
+
         let new = format!("n{number}");
         rejecting
             .send(&Req::pay(&new))
@@ -167,6 +182,7 @@ fn replays_work_and_nothing_is_bypassed_during_long_replica_outage() {
     assert_eq!(unverified(), unverified_at_start);
     // The outage is logged once, not for each request.
     assert_eq!(rejecting.log_count("store did not accept a claim"), 0);
+
     redis.replicas[0].resume();
     rejecting.wait_ready();
     rejecting

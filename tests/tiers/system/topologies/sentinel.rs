@@ -12,6 +12,7 @@ fn forced_failovers_under_load_cause_no_loss_or_duplicates() {
     let redis = Sentinels::start(1);
     let upstream = Upstream::payments();
     let proxy = proxy_with_wait(&redis, &upstream).start();
+
     let load = under_load(&proxy, &upstream, || {
         for _ in 0..2 {
             redis.failover();
@@ -31,6 +32,7 @@ fn killed_primary_fails_over_without_duplicates() {
     let mut redis = Sentinels::start(2);
     let upstream = Upstream::payments();
     let proxy = proxy_with_wait(&redis, &upstream).start();
+
     let load = under_load(&proxy, &upstream, || {
         let before = redis.primary();
         redis.servers[before].kill();
@@ -62,6 +64,7 @@ fn proxy_leaves_old_primary_that_was_not_demoted() {
     );
     let upstream = Upstream::payments();
     let proxy = proxy_on(&redis.url(), &upstream).start();
+
     proxy.send(&Req::pay("k1")).assert_executed(201);
     let old = redis.primary();
     redis.failover();
@@ -72,12 +75,14 @@ fn proxy_leaves_old_primary_that_was_not_demoted() {
         old.command(&["INFO", "replication"])
             .contains("role:master")
     );
+
     // After the flush, only the new primary has the record. New keys may get 503: without
     // `wait_replicas`, the failover can lose recent writes and start a quarantine.
     old.command(&["FLUSHALL"]);
     proxy
         .send_until_settled(&Req::pay("k1"))
         .assert_replayed(201);
+
     for key in ["k2", "k3", "k4"] {
         let response = proxy.send(&Req::pay(key));
         assert_eq!(
@@ -101,6 +106,7 @@ fn demoted_primary_is_not_bypassed() {
     let proxy = proxy_on(&redis.url(), &upstream)
         .defaults("store_down = \"bypass\"")
         .start();
+
     proxy.send(&Req::pay("k1")).assert_executed(201);
     redis.servers[0].command(&["REPLICAOF", "127.0.0.1", "1"]);
     redis.servers[0].command(&["CLIENT", "KILL", "TYPE", "normal"]);
@@ -118,12 +124,15 @@ fn proxy_waits_for_sentinels_at_startup() {
     redis.sentinels.iter_mut().for_each(RedisServer::kill);
     let proxy = proxy_on(&redis.url(), &upstream).skip_ready_wait().start();
     proxy.wait_not_ready();
+
     proxy
         .send(&Req::pay("k1"))
         .assert_problem(503, "store-unavailable", "not-executed");
+
     redis.sentinels[0].restart();
     proxy.wait_ready();
     proxy.send(&Req::pay("k1")).assert_executed(201);
+
     // Once connected, the proxy needs Sentinels only for a failover.
     redis.sentinels[0].kill();
     proxy.send(&Req::pay("k2")).assert_executed(201);
@@ -144,6 +153,7 @@ fn misconfiguration_is_rejected_at_startup() {
     };
     let builder = || proxy_on(&redis.url(), &upstream);
     let authenticated = || builder().set("store", "sentinel_auth = \":secret\"");
+
     expect_startup_error(builder(), "store.sentinel_auth");
     expect_startup_error(
         builder().set("store", "sentinel_auth = \":wrong-canary\""),
@@ -157,8 +167,10 @@ fn misconfiguration_is_rejected_at_startup() {
         authenticated().store(&redis.url().replace("://", "://:wrong-canary@")),
         "password",
     );
+
     let proxy = authenticated().start();
     proxy.send(&Req::pay("k1")).assert_executed(201);
+
     let server = format!(
         "redis+sentinel://127.0.0.1:{}/mymaster",
         redis.servers[0].port()

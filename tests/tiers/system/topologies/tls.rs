@@ -47,8 +47,10 @@ fn server_certificate_must_be_trusted() {
     let upstream = Upstream::payments();
     let ca = format!("ca = {:?}", authority.path("ca.crt"));
     let trusting = proxy_with_tls(&url, &upstream, &ca).start();
+
     trusting.send(&Req::pay("k1")).assert_executed(201);
     trusting.send(&Req::pay("k1")).assert_replayed(201);
+
     let large = Req::post("/pay")
         .auth("a")
         .key("k2")
@@ -56,11 +58,13 @@ fn server_certificate_must_be_trusted() {
     trusting.send(&large).assert_executed(201);
     assert_eq!(upstream.executions("k1"), 1);
     expect_startup_error(&proxy_on(&url, &upstream), "store.tls.ca");
+
     let other = TestCa::new();
     expect_startup_error(
         &proxy_with_tls(&url, &upstream, &format!("ca = {:?}", other.path("ca.crt"))),
         "store.tls.ca",
     );
+
     let plain = url.replace("rediss://", "redis://");
     let proxy = proxy_on(&plain, &upstream).skip_ready_wait().start();
     proxy.wait_log_text("may require TLS: use rediss://");
@@ -72,10 +76,12 @@ fn certificate_for_another_name_needs_server_name() {
     let (redis, url) = start_tls_redis(&authority, "redis.internal", "no");
     let upstream = Upstream::payments();
     let ca = format!("ca = {:?}", authority.path("ca.crt"));
+
     expect_startup_error(
         &proxy_with_tls(&url, &upstream, &ca),
         "store.tls.server_name",
     );
+
     let named = proxy_with_tls(
         &url,
         &upstream,
@@ -83,6 +89,7 @@ fn certificate_for_another_name_needs_server_name() {
     )
     .start();
     named.send(&Req::pay("k1")).assert_executed(201);
+
     let not_tls = redis.url().replace("redis://", "rediss://");
     let proxy = proxy_with_tls(&not_tls, &upstream, &ca)
         .skip_ready_wait()
@@ -95,9 +102,11 @@ fn client_certificate_is_sent_when_required() {
     let authority = TestCa::new();
     let (_redis, url) = start_tls_redis(&authority, "127.0.0.1", "yes");
     let upstream = Upstream::payments();
+
     authority.issue("proxy", "proxy.internal");
     let ca = format!("ca = {:?}", authority.path("ca.crt"));
     expect_startup_error(&proxy_with_tls(&url, &upstream, &ca), "store.tls.cert");
+
     let pair = format!(
         "{ca}, cert = {:?}, key = {:?}",
         authority.path("proxy.crt"),
@@ -105,6 +114,7 @@ fn client_certificate_is_sent_when_required() {
     );
     let authenticated = proxy_with_tls(&url, &upstream, &pair).start();
     authenticated.send(&Req::pay("k1")).assert_executed(201);
+
     let untrusted = TestCa::new();
     untrusted.issue("proxy", "proxy.internal");
     let pair = format!(
@@ -121,11 +131,13 @@ fn missing_ca_file_is_a_config_error() {
     let upstream = Upstream::payments();
     let builder = proxy_with_tls("rediss://127.0.0.1:1/0", &upstream, "ca = \"absent.pem\"");
     let (code, log) = builder.start_expecting_exit();
+
     assert_eq!(code, 78, "{log}");
     assert!(
         log.contains("store.tls.ca") && log.contains("absent.pem"),
         "{log}"
     );
+
     // The path is relative to the configuration file.
     std::fs::copy(authority.path("ca.crt"), builder.dir().join("absent.pem")).unwrap();
     builder.skip_ready_wait().start().wait_not_ready();
@@ -167,6 +179,7 @@ fn sentinel_scheme_uses_tls() {
         "tls-replication yes",
         &monitor,
     ]);
+
     expect_tls_without_settings(
         &format!("rediss+sentinel://127.0.0.1:{port}/mymaster"),
         &authority,
@@ -184,6 +197,7 @@ fn cluster_scheme_uses_tls() {
     let file = authority.path("redis.conf");
     std::fs::write(&file, tls_lines(&authority, port) + &cluster).unwrap();
     let node = RedisServer::start_with(&["--include", file.to_str().unwrap()]);
+
     node.command(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]);
     wait_for("the cluster", || {
         node.command(&["CLUSTER", "INFO"])

@@ -146,17 +146,20 @@ fn event_is_handled_once_after_failures_and_forgeries() {
     for sender in SENDERS {
         let (upstream, proxy) = sender.start();
         proxy.send(&sender.forgery()).assert_released(400);
+
         for status in [302, 404, 408, 422, 500, 503, 521] {
             upstream.set_script(Script::on_request(move |exchange| {
                 exchange.respond(status, &[], b"failed")
             }));
             proxy.send(&sender.delivery(1)).assert_released(status);
         }
+
         upstream.set_script(sender.handler());
         proxy.send(&sender.delivery(2)).assert_executed(201);
         proxy.send(&sender.delivery(3)).assert_replayed(201);
         assert!(!proxy.send(&sender.forgery()).is_replay());
         assert_eq!(upstream.executions_total(), 1);
+
         proxy
             .send(&sender.signed(SECRET, "evt_2", 1))
             .assert_executed(201);
@@ -170,12 +173,14 @@ fn deliveries_during_a_forgery_wait_and_are_handled_once() {
         let (upstream, proxy) = sender.start();
         let latch = Latch::new();
         let script_latch = latch.clone();
+
         upstream.set_script(Script::on_request(move |exchange| {
             script_latch.wait();
             sender.handle(exchange);
         }));
         let mut forged = sender.forgery().begin(proxy.address());
         latch.wait_for_waiters(1);
+
         let real = [1, 2].map(|attempt| sender.delivery(attempt).begin(proxy.address()));
         proxy.wait_for_waiters(2);
         latch.open();
@@ -189,10 +194,12 @@ fn deliveries_during_a_forgery_wait_and_are_handled_once() {
 fn lost_response_follows_the_unknown_policy() {
     for sender in SENDERS {
         let (upstream, proxy) = sender.start();
+
         upstream.set_script(execute_and_disconnect());
         proxy
             .send(&sender.delivery(1))
             .assert_problem(502, "outcome-unknown", "unknown");
+
         upstream.set_script(sender.handler());
         // A forgery must not release the unknown outcome.
         proxy.send(&sender.forgery());
@@ -257,6 +264,7 @@ fn retrying_route_does_not_replace_an_unknown_outcome_of_another_route() {
         .route("name = 'builds'\npath = '/builds'\nunknown = 'retry'")
         .start();
     let held = Req::post("/orders").key("evt_1");
+
     proxy
         .send(&held)
         .assert_problem(502, "outcome-unknown", "unknown");
@@ -292,6 +300,7 @@ fn each_path_gets_the_same_event_once() {
     let upstream = Upstream::payments();
     let proxy = with_two_endpoints(&upstream);
     let (file, admin) = (proxy.config.file(), proxy.admin_address());
+
     for (path, selector) in [
         ("/a", &["a"][..]),
         ("/b/1", &["b", "--path", "/b/1"]),
@@ -299,6 +308,7 @@ fn each_path_gets_the_same_event_once() {
     ] {
         proxy.send(&event(path)).assert_executed(201);
         proxy.send(&event(path)).assert_replayed(201);
+
         let show = [
             "keys",
             "show",
@@ -321,6 +331,7 @@ fn each_path_gets_the_same_event_once() {
             "{shown}"
         );
     }
+
     // A captured delivery cannot be repeated under another spelling of its path.
     proxy.send(&event("/a/")).assert_replayed(201);
     for path in ["/a//", "//a", "/%61", "/a?x"] {
@@ -335,6 +346,7 @@ fn each_path_gets_the_same_event_once() {
 fn stranger_cannot_use_up_an_event_id_through_another_handler() {
     let upstream = Upstream::payments();
     let proxy = with_two_endpoints(&upstream);
+
     for path in [
         "/news/..%2Fa",
         "/news/../a",
@@ -348,6 +360,7 @@ fn stranger_cannot_use_up_an_event_id_through_another_handler() {
             .assert_problem(400, "request-invalid", "not-executed");
     }
     assert!(upstream.requests().is_empty());
+
     for path in ["/a", "/b/1", "/b/..1?next=..%2F"] {
         proxy.send(&event(path)).assert_executed(201);
     }
@@ -386,6 +399,7 @@ fn every_event_about_one_object_is_handled_once() {
         )
     };
     let twilio = |status: &str| form("twilio", &format!("MessageSid=SM1&MessageStatus={status}"));
+
     let shopify = |id: &str| {
         let request =
             Req::post("/webhooks/shopify").header("X-Shopify-Shop-Domain", "a.myshopify.com");
@@ -397,6 +411,7 @@ fn every_event_about_one_object_is_handled_once() {
     let slack = |id: &str| {
         Req::post("/webhooks/slack").body(format!(r#"{{"event":{{"ts":"1"}},"event_id":"{id}"}}"#))
     };
+
     for (sender, events) in [
         ("paypal", ["Pending", "Completed"].map(paypal)),
         ("twilio", ["sent", "delivered"].map(twilio)),
@@ -405,6 +420,7 @@ fn every_event_about_one_object_is_handled_once() {
     ] {
         let upstream = Upstream::payments();
         let proxy = Proxy::builder(&upstream).route(&recipe(sender)).start();
+
         for status in ["executed", "replayed"] {
             for event in &events {
                 proxy
@@ -491,6 +507,7 @@ fn event_that_is_dropped_by_an_ambiguous_key_is_counted() {
     let route =
         recipe("paypal").replace(r#"["form:txn_id", "form:payment_status"]"#, "'form:txn_id'");
     let proxy = Proxy::builder(&upstream).route(&route).start();
+
     for (payment, status, count) in [
         ("Pending", "executed", 0.0),
         ("Pending", "replayed", 0.0),
@@ -519,6 +536,7 @@ fn batch_recipe_loses_no_event() {
         r#"{"events":[{"id":"A"}]}"#,
         r#"{"events":[{"id":"A"},{"id":"B"}]}"#,
     ];
+
     for status in ["executed", "replayed"] {
         for batch in batches {
             proxy
@@ -530,6 +548,7 @@ fn batch_recipe_loses_no_event() {
                 .assert_marked(201, status);
         }
     }
+
     let handled: Vec<_> = upstream
         .requests()
         .into_iter()

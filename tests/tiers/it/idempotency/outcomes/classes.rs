@@ -64,6 +64,7 @@ fn assert_classes(builder: ProxyBuilder, expected: &[(u16, &str)]) {
 #[test]
 fn stripe_preset_releases_only_401_403_409_and_429() {
     let upstream = status_upstream();
+
     assert_classes(
         Proxy::builder(&upstream).defaults("outcome = \"stripe\""),
         &[
@@ -86,6 +87,7 @@ fn stripe_preset_releases_only_401_403_409_and_429() {
 #[test]
 fn success_only_stores_success_releases_4xx_and_holds_5xx() {
     let upstream = status_upstream();
+
     assert_classes(
         Proxy::builder(&upstream).defaults("outcome = \"success-only\""),
         &[
@@ -107,6 +109,7 @@ fn success_only_stores_success_releases_4xx_and_holds_5xx() {
 #[test]
 fn exact_status_overrides_range_which_overrides_class() {
     let upstream = status_upstream();
+
     assert_classes(
         Proxy::builder(&upstream).defaults(
             "outcome = { store = [\"5xx\", 409], release = [\"4xx\", \"500-510\"], unknown = \
@@ -197,7 +200,9 @@ fn database_outage() -> Upstream {
 fn replayed_500_is_counted_until_it_is_purged() {
     let upstream = database_outage();
     let proxy = Proxy::builder(&upstream).start();
+
     proxy.send(&Req::pay("k1")).assert_executed(500);
+
     upstream.set_script(Script::pay());
     proxy.send(&Req::pay("k1")).assert_replayed(500);
     expect_success(keys(
@@ -252,6 +257,7 @@ fn persisted_query_is_resent_with_the_same_key() {
         }
     }));
     let proxy = Proxy::builder(&upstream).defaults(RELEASE_IF).start();
+
     assert_eq!(
         proxy
             .send(&Req::pay("k1").body("hash"))
@@ -286,6 +292,7 @@ fn release_rule_needs_a_stored_status_and_a_readable_value() {
         .defaults(RELEASE_IF)
         .defaults("max_response_body = '1KiB'")
         .start();
+
     let cases = [
         (200, over, b"<html>".to_vec(), "released"),
         (500, other, MISS.into(), "released"),
@@ -313,6 +320,7 @@ fn release_rule_needs_a_stored_status_and_a_readable_value() {
             expected,
             "case {index}"
         );
+
         proxy.send(&Req::pay(&key));
         assert_eq!(
             upstream.executions(&key),

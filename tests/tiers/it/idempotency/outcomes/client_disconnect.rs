@@ -21,6 +21,7 @@ use crate::support::{
 fn h2_reset_during_upload_does_not_claim_key() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
+
     let mut h2 = H2Client::connect(proxy.address());
     for reason in [Reason::NO_ERROR, Reason::CANCEL, Reason::INTERNAL_ERROR] {
         let mut stream = h2.start(H2Client::pay("k1"), false);
@@ -31,6 +32,7 @@ fn h2_reset_during_upload_does_not_claim_key() {
         H2Client::reset(&mut stream, reason);
         h2.round_trip();
     }
+
     // The key is still unclaimed.
     proxy.send(&Req::pay("k1")).assert_executed(201);
     assert_eq!(upstream.requests().len(), 1);
@@ -47,6 +49,7 @@ fn unprotected_h2_reset_reaches_upstream_as_truncated_body() {
         exchange.close();
     }));
     let proxy = Proxy::builder(&upstream).start();
+
     let mut h2 = H2Client::connect(proxy.address());
     for (index, reason) in [Reason::NO_ERROR, Reason::CANCEL].into_iter().enumerate() {
         let mut stream = h2.start(H2Client::request("POST", "/upload"), false);
@@ -83,10 +86,12 @@ fn half_closed_client_receives_response() {
 fn disconnect_cancels_unprotected_request() {
     let upstream = Upstream::start(Script::on_request(|exchange| exchange.read_to_end()));
     let proxy = Proxy::builder(&upstream).start();
+
     let client = Req::get("/slow").begin(proxy.address());
     upstream.wait_requests(1);
     client.reset();
     upstream.wait_closed(0);
+
     // Disconnect during the response body.
     upstream.set_script(Script::on_request(|exchange| {
         exchange.chunked(200, &[]);
@@ -97,6 +102,7 @@ fn disconnect_cancels_unprotected_request() {
     client.read_until(b"begin");
     drop(client);
     upstream.wait_closed(1);
+
     // Reset an HTTP/2 stream.
     let mut h2 = H2Client::connect(proxy.address());
     let mut stream = h2.start(H2Client::request("GET", "/slow"), true);
@@ -118,6 +124,7 @@ fn chunked_response_is_stored_after_disconnect() {
         exchange.last_chunk(&[]);
     }));
     let proxy = Proxy::builder(&upstream).start();
+
     let client = Req::pay("k1").begin(proxy.address());
     upstream.wait_executions(1);
     client.reset();
@@ -132,6 +139,7 @@ fn chunked_response_is_stored_after_disconnect() {
 fn pipelined_requests_execute_once_despite_disconnect() {
     let (upstream, latch) = Upstream::with_latch();
     let proxy = Proxy::builder(&upstream).start();
+
     let mut client =
         proxy.send_raw([Req::pay("first").bytes(), Req::pay("second").bytes()].concat());
     upstream.wait_requests(1);
@@ -140,6 +148,7 @@ fn pipelined_requests_execute_once_despite_disconnect() {
     client.response().assert_executed(201);
     client.response().assert_executed(201);
     client.expect_closed();
+
     // After a reset, the running request completes. The pipelined one may or may not have started.
     let latch = Latch::new();
     let script_latch = latch.clone();
@@ -149,11 +158,13 @@ fn pipelined_requests_execute_once_despite_disconnect() {
     }));
     let client = proxy.send_raw([Req::pay("third").bytes(), Req::pay("fourth").bytes()].concat());
     upstream.wait_requests(3);
+
     client.reset();
     latch.open();
     proxy
         .send_until_not(&Req::pay("third"), "in-progress")
         .assert_replayed(201);
+
     let fourth = proxy.send_until_not(&Req::pay("fourth"), "in-progress");
     assert_eq!(fourth.status, 201);
     for key in ["first", "second", "third", "fourth"] {
@@ -165,12 +176,14 @@ fn pipelined_requests_execute_once_despite_disconnect() {
 fn half_closed_client_receives_rest_of_stream() {
     let (upstream, latch) = Upstream::events(b"first", b"second");
     let proxy = Proxy::builder(&upstream).start();
+
     let mut client = Req::pay("k1").begin(proxy.address());
     client.read_until(b"first");
     client.half_close();
     // A half-close resembles a disconnect, but a stream may not be replayable, so the proxy must
     // keep it open.
     assert!(client.is_silent_for(Duration::from_millis(2500)));
+
     latch.open();
     client.read_until(b"second\r\n0\r\n\r\n");
     assert_eq!(
@@ -191,6 +204,7 @@ fn number_of_abandoned_streams_is_bounded() {
     let proxy = Proxy::builder(&upstream)
         .set("upstream", "max_connections = 2")
         .start();
+
     for number in 0..6 {
         let mut client = Req::post("/events")
             .key(&format!("k{number}"))
@@ -199,6 +213,7 @@ fn number_of_abandoned_streams_is_bounded() {
             .begin(proxy.address());
         client.read_until(b"hello");
         client.reset();
+
         // Different threads handle the resets, so their order is not otherwise fixed.
         proxy.wait_until("the disconnect is logged", || {
             proxy.log_count("\"bytes\":5,") == number + 1
@@ -234,6 +249,7 @@ fn truncated_response_resets_http_1_0_connection() {
     let proxy = Proxy::builder(&upstream)
         .defaults("max_response_body = \"1KiB\"")
         .start();
+
     for (target, is_complete) in [("/whole", true), ("/broken", false)] {
         for key in [
             String::new(),
@@ -264,10 +280,12 @@ fn proxy_exit_resets_unfinished_http_1_0_response() {
         exchange.chunk(&[b'x'; 2000]);
         exchange.read_to_end();
     }));
+
     for terminate in [Proxy::kill_9, |proxy: &mut Proxy| proxy.sigterm()] {
         let mut proxy = Proxy::builder(&upstream)
             .set("server", "shutdown_grace = \"100ms\"")
             .start();
+
         let mut socket = TcpStream::connect(proxy.address().tcp()).unwrap();
         socket
             .write_all(b"GET /download HTTP/1.0\r\nHost: api.test\r\n\r\n")
@@ -278,6 +296,7 @@ fn proxy_exit_resets_unfinished_http_1_0_response() {
             let n = socket.read(&mut chunk).unwrap();
             received.extend_from_slice(&chunk[..n]);
         }
+
         terminate(&mut proxy);
         let result = socket
             .read_to_end(&mut received)

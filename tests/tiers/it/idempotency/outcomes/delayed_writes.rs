@@ -94,6 +94,7 @@ fn claim_applied_after_its_release_is_released_again() {
     let upstream = busy_once();
     let (proxy, delays) = start(&upstream, 1);
     let request = Req::pay("k1");
+
     // The first write is delayed and the second succeeds. The upstream's 429 then releases the key.
     request.send(&proxy.address).assert_released(429);
     assert_eq!(
@@ -101,6 +102,7 @@ fn claim_applied_after_its_release_is_released_again() {
         [SwapResult::Applied],
         "the delayed claim is applied"
     );
+
     let started = Instant::now();
     loop {
         let response = request.send(&proxy.address);
@@ -124,13 +126,16 @@ fn abandoned_claim_is_released_even_if_applied_late() {
     let upstream = busy_once();
     let (proxy, delays) = start(&upstream, usize::MAX);
     let request = Req::pay("k1");
+
     request
         .send(&proxy.address)
         .assert_problem(503, "store-unavailable", "not-executed");
     assert_eq!(upstream.executions("k1"), 0);
+
     *delays.claims_to_delay.lock().unwrap() = 0;
     // The release runs in the background, and must not fall between two of the delayed writes.
     delays.released.wait();
+
     // The writes share a token. The first one applies, and the others conflict with it.
     let results = proxy.runtime.block_on(delays.deliver());
     assert_eq!(results[0], SwapResult::Applied);
@@ -139,6 +144,7 @@ fn abandoned_claim_is_released_even_if_applied_late() {
             .iter()
             .all(|swapped| matches!(swapped, SwapResult::Conflict { current: Some(_) }))
     );
+
     let started = Instant::now();
     while request.send(&proxy.address).status == 409 {
         assert!(

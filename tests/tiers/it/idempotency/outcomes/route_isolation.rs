@@ -74,6 +74,7 @@ fn one_route_cannot_take_every_waiter() {
         .set("limits", "waiters = 6")
         .start();
     let [busy, other] = ["/slow", "/slow-too"].map(|path| Req::post(path).auth("a").key(path));
+
     let mut clients = vec![busy.begin(proxy.address()), other.begin(proxy.address())];
     latch.wait_for_waiters(2);
     clients.extend((0..3).map(|_| busy.begin(proxy.address())));
@@ -81,6 +82,7 @@ fn one_route_cannot_take_every_waiter() {
     proxy
         .send(&busy)
         .assert_problem(409, "in-progress", "in-progress");
+
     clients.extend((0..3).map(|_| other.begin(proxy.address())));
     proxy.wait_for_waiters(6);
     latch.open();
@@ -96,6 +98,7 @@ fn one_route_cannot_take_every_waiter() {
 fn lookups_and_probes_count_towards_max_executions() {
     let forward_auth = "scope = ['forward-auth']\nforward_auth = { request = 'GET /slow', identity \
          = 'header:X-User' }";
+
     for (path, lines, first_status, status) in [
         ("/new", forward_auth, None, 201),
         ("/done", "replay.authorize = 'GET /slow'", Some(201), 201),
@@ -111,6 +114,7 @@ fn lookups_and_probes_count_towards_max_executions() {
             .set("upstream", "max_connections = 3")
             .start();
         let requests = ["k1", "k2", "k3"].map(|key| Req::post(path).auth("a").key(key));
+
         if let Some(status) = first_status {
             assert_eq!(
                 requests
@@ -119,6 +123,7 @@ fn lookups_and_probes_count_towards_max_executions() {
                 [status; 3]
             );
         }
+
         let held = [0, 1].map(|index| requests[index].begin(proxy.address()));
         latch.wait_for_waiters(2);
         let text = proxy
@@ -127,12 +132,14 @@ fn lookups_and_probes_count_towards_max_executions() {
             .text();
         assert!(text.contains("requests to this endpoint"), "{text}");
         proxy.send(&Req::pay("bystander")).assert_executed(201);
+
         latch.open();
         assert_eq!(
             held.map(|mut client| client.response().status),
             [status; 2],
             "{path}"
         );
+
         assert_eq!(proxy.send(&requests[2]).status, status);
         assert_eq!(
             ["k1", "k2", "k3", "bystander"].map(|key| upstream.executions(key)),
@@ -151,6 +158,7 @@ fn two_routes_that_hang_leave_upstream_connections_for_a_third() {
         .start();
     let request =
         |path: &str, number: usize| Req::post(path).auth("a").key(&format!("{path}-{number}"));
+
     let mut running = Vec::new();
     for (path, share) in [("/slow", 12), ("/slow/unrouted", 1)] {
         running.extend((0..share).map(|number| request(path, number).begin(proxy.address())));
@@ -161,6 +169,7 @@ fn two_routes_that_hang_leave_upstream_connections_for_a_third() {
             .response()
             .assert_problem(503, "overloaded", "not-executed");
     }
+
     latch.open();
     for client in &mut running {
         client.response().assert_executed(201);
@@ -174,6 +183,7 @@ fn without_routes_all_upstream_connections_are_usable() {
     let proxy = Proxy::builder(&upstream)
         .set("upstream", "max_connections = 16")
         .start();
+
     let _running: Vec<_> = (0..16)
         .map(|number| Req::pay(&format!("k{number}")).begin(proxy.address()))
         .collect();
@@ -198,6 +208,7 @@ fn abandoned_streams_are_counted_per_route() {
         Req::pay("k2"),
         Req::post("/events").auth("a").key("k3"),
     ];
+
     for (index, request) in requests.iter().enumerate() {
         let mut client = request.begin(proxy.address());
         client.read_until(b"hello");
@@ -206,9 +217,11 @@ fn abandoned_streams_are_counted_per_route() {
             proxy.log_count("\"bytes\":5,") == index + 1
         });
     }
+
     proxy
         .send_until_not(&requests[2], "in-progress")
         .assert_problem(409, "response-not-stored", "executed");
+
     latch.open();
     for request in &requests[..2] {
         assert_eq!(

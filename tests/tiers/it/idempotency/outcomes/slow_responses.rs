@@ -67,6 +67,7 @@ fn both_framings_are_streamed_and_replayed() {
     for (head, end) in [(SIZED, "last"), (CHUNKED, "last\r\n0\r\nX-Sum: 9\r\n\r\n")] {
         let (upstream, latch) = paused(head, move |exchange| finish(exchange, head));
         let proxy = Proxy::builder(&upstream).start();
+
         let mut client = begin(&proxy, "executed");
         latch.open();
         client.read_until(end.as_bytes());
@@ -84,6 +85,7 @@ fn both_framings_are_streamed_and_replayed() {
 fn disconnect_does_not_stop_the_recording() {
     let (upstream, latch) = paused(CHUNKED, |exchange| finish(exchange, CHUNKED));
     let proxy = Proxy::builder(&upstream).start();
+
     begin(&proxy, "executed").reset();
     proxy.wait_event("request");
     latch.open();
@@ -112,10 +114,12 @@ fn client_that_does_not_read_does_not_stop_the_recording() {
     let mut client = H2Client::connect_with_window(proxy.address(), 1000);
     let stream = client.start(H2Client::pay("k"), true);
     let retry = Req::pay("k").body("");
+
     // The recording's reservation is the only one of exactly this size.
     proxy.wait_until("the response is recorded", || {
         body_memory(&proxy) == 65_536.0
     });
+
     latch.open();
     assert!(
         proxy
@@ -134,10 +138,12 @@ fn body_that_breaks_off_is_aborted_and_its_key_stays_used() {
     for head in [SIZED, CHUNKED] {
         let (upstream, latch) = paused(head, |exchange| exchange.close());
         let proxy = Proxy::builder(&upstream).start();
+
         let mut client = begin(&proxy, "executed");
         latch.open();
         let (rest, is_closed) = client.read_to_end();
         assert!(is_closed && rest.trim_ascii().is_empty());
+
         assert_eq!(
             proxy
                 .send(&request())
@@ -158,10 +164,12 @@ fn body_that_outgrows_the_limit_is_delivered_but_not_kept() {
     let proxy = Proxy::builder(&upstream)
         .defaults("max_response_body = '10KiB'")
         .start();
+
     let mut client = begin(&proxy, "executed");
     latch.open();
     let rest = client.read_until(b"\r\n0\r\n\r\n");
     assert_eq!(memchr::memchr_iter(b'~', &rest).count(), 100_000);
+
     proxy
         .send(&request())
         .assert_problem(409, "response-not-stored", "executed");
@@ -173,6 +181,7 @@ fn response_that_cannot_be_stored_never_ends() {
     for head in [SIZED, CHUNKED] {
         let (upstream, latch) = paused(head, move |exchange| finish(exchange, head));
         let proxy = Proxy::builder(&upstream).start();
+
         let mut client = begin(&proxy, "executed");
         // Another execution replaces the claim, so the store refuses this outcome.
         let id = upstream
@@ -183,10 +192,12 @@ fn response_that_cannot_be_stored_never_ends() {
         let release =
             Req::post(&format!("/records/{id}/release")).body(r#"{"reason":"r","force":true}"#);
         assert_eq!(release.auth(ADMIN_TOKEN).send(proxy.admin()).status, 200);
+
         upstream.set_script(Script::pay());
         proxy
             .send_until_not(&request(), "in-progress")
             .assert_executed(201);
+
         latch.open();
         let (rest, is_closed) = client.read_to_end();
         assert!(
@@ -211,6 +222,7 @@ fn other_outcomes_are_stored_before_the_head_is_sent() {
         let proxy = Proxy::builder(&upstream)
             .defaults("outcome.release_if = ['header:X-Error=throttled']")
             .start();
+
         let mut client = begin(&proxy, status);
         upstream.set_script(Script::pay());
         assert_eq!(
@@ -221,6 +233,7 @@ fn other_outcomes_are_stored_before_the_head_is_sent() {
                 "unknown"
             }
         );
+
         latch.open();
         client.read_until(b"last");
         assert_eq!(upstream.executions("k"), executions);
@@ -249,6 +262,7 @@ fn http_1_0(request: &Req) -> String {
 #[test]
 fn http_1_0_client_is_told_that_a_body_of_unknown_length_broke_off() {
     let ca = TestCa::new();
+
     for transport in ["tcp", "tls", "unix"] {
         let (upstream, latch) = paused(CHUNKED, |exchange| exchange.close());
         let proxy = match transport {
@@ -258,6 +272,7 @@ fn http_1_0_client_is_told_that_a_body_of_unknown_length_broke_off() {
                 .start(),
             _ => Proxy::builder(&upstream).start(),
         };
+
         let connect = || {
             if transport == "tls" {
                 TlsClient::trusting(&ca).connect(proxy.address())
@@ -265,6 +280,7 @@ fn http_1_0_client_is_told_that_a_body_of_unknown_length_broke_off() {
                 proxy.connect()
             }
         };
+
         let mut client = connect();
         client.send(http_1_0(&request()).as_bytes());
         latch.wait_for_waiters(1);
@@ -272,10 +288,12 @@ fn http_1_0_client_is_told_that_a_body_of_unknown_length_broke_off() {
             client.is_silent_for(Duration::from_millis(400)),
             "{transport}"
         );
+
         latch.open();
         client
             .response()
             .assert_problem(502, "response-not-stored", "executed");
+
         connect()
             .expect_usable(&request())
             .assert_problem(409, "response-not-stored", "executed");
@@ -290,6 +308,7 @@ fn http_1_0_response_is_streamed_only_with_a_length_and_holds_no_upstream_connec
         let proxy = Proxy::builder(&upstream)
             .set("upstream", "max_connections = 1")
             .start();
+
         let mut client = proxy.send_raw(http_1_0(&request()));
         latch.wait_for_waiters(1);
         upstream.set_script(Script::pay());
@@ -326,6 +345,7 @@ fn trailers_of_an_unstored_stream_cannot_set_the_idempotency_status() {
     let proxy = Proxy::builder(&upstream)
         .defaults("max_response_body = \"1KiB\"")
         .start();
+
     let response = proxy.send(&request());
     response.assert_executed(201);
     assert_eq!(
@@ -335,6 +355,7 @@ fn trailers_of_an_unstored_stream_cannot_set_the_idempotency_status() {
         ),
         (vec!["9"], vec![])
     );
+
     proxy
         .send(&request())
         .assert_problem(409, "response-not-stored", "executed");
@@ -350,6 +371,7 @@ fn shutdown_aborts_an_unstored_stream() {
     }));
     let builder = Proxy::builder(&upstream).defaults("max_response_body = \"1KiB\"");
     let mut proxy = builder.set("server", "shutdown_grace = \"300ms\"").start();
+
     let mut client = begin(&proxy, "executed");
     proxy.sigterm();
     assert!(
@@ -372,11 +394,13 @@ fn draining_is_limited_and_ends_at_shutdown() {
         .set("upstream", "max_connections = 1")
         .set("server", "shutdown_grace = \"300ms\"")
         .start();
+
     for key in ["k1", "k2"] {
         let mut client = Req::pay(key).begin(proxy.address());
         client.read_until(b"first");
         client.reset();
     }
+
     // One response is aborted, which shows that the other is being drained.
     proxy.wait_log_text("too many responses are being drained");
     proxy.sigterm();

@@ -195,6 +195,7 @@ fn key_is_executed_once_if_the_store_grants_two_claims() {
         ..fault
     });
     let setup = Setup::start(&upstream, "", claims);
+
     let mut clients = [(); 2].map(|()| Req::pay("k1").begin(&setup.proxy.address));
     let is_answered = |client: &mut Client| !client.is_silent_for(Duration::from_millis(1));
     let loser = wait_for("one request to be rejected", || {
@@ -203,6 +204,7 @@ fn key_is_executed_once_if_the_store_grants_two_claims() {
     clients[loser]
         .response()
         .assert_problem(409, "in-progress", "in-progress");
+
     latch.open();
     clients[1 - loser].response().assert_executed(201);
     assert_eq!(
@@ -219,6 +221,7 @@ fn claim_is_released_if_the_quota_of_new_keys_ran_out_meanwhile() {
         "[limits]\nnew_keys_per_caller = 1",
         simultaneous_claims(),
     );
+
     let clients = ["k1", "k2"].map(|key| Req::pay(key).begin(&setup.proxy.address));
     let mut statuses = clients.map(|mut client| client.response().idempotency_status().to_owned());
     statuses.sort();
@@ -256,6 +259,7 @@ fn claim_is_released_if_the_grace_period_ends_before_it_has_a_connection() {
             address,
             ..
         } = &setup.proxy;
+
         let taken = if has_free_permit {
             0
         } else {
@@ -283,6 +287,7 @@ fn claim_is_released_if_the_grace_period_ends_before_it_has_a_connection() {
 fn request_is_not_sent_on_a_pooled_connection_after_the_grace_period() {
     // An HTTP/2 connection is reused without first being watched for `idle_reuse`.
     let upstream = FrameUpstream::start(|peer, stream| peer.pay(stream));
+
     let section = format!(
         "url = '{}'\nhttp = '2'\nidle_reuse = '60s'\nconnect_timeout = '20s'",
         upstream.url()
@@ -291,6 +296,7 @@ fn request_is_not_sent_on_a_pooled_connection_after_the_grace_period() {
     Req::pay("first")
         .send(&setup.proxy.address)
         .assert_executed(201);
+
     let shutdown = setup.proxy.shutdown.clone();
     let end_grace = Fault::delay(WriteKind::Claim, async move {
         shutdown.advance(Phase::GraceExpired);
@@ -310,6 +316,7 @@ fn request_is_not_sent_on_a_pooled_connection_after_the_grace_period() {
 #[test]
 fn shutdown_stores_the_status_of_a_response_that_is_being_buffered() {
     let (upstream, latch) = Upstream::events(b"first", b"");
+
     let section = format!(
         "url = '{}'\nmax_connections = 1\nconnect_timeout = '20s'",
         upstream.url()
@@ -322,6 +329,7 @@ fn shutdown_stores_the_status_of_a_response_that_is_being_buffered() {
         address,
         ..
     } = &setup.proxy;
+
     // A response of unknown length is never streamed to an HTTP/1.0 client.
     let mut client = Client::connect(address);
     client.send(
@@ -331,6 +339,7 @@ fn shutdown_stores_the_status_of_a_response_that_is_being_buffered() {
             .as_bytes(),
     );
     latch.wait_for_waiters(1);
+
     // The execution returns the only permit once it has the head and finds the body slow.
     drop(runtime.block_on(pool.acquire_permit(None)).unwrap());
     shutdown.advance(Phase::GraceExpired);
@@ -356,7 +365,9 @@ fn shutdown_cancels_the_retry_of_an_outcome_write() {
         "",
         [Fault::reply(WriteKind::Completion, unreachable()), endless],
     );
+
     setup.pay().assert_marked(201, "unrecorded");
+
     retry.recv_timeout(DEADLINE).unwrap();
     setup.proxy.shutdown.advance(Phase::GraceExpired);
     assert_eq!(
@@ -376,6 +387,7 @@ fn shutdown_cancels_the_retry_of_an_outcome_write() {
 fn claim_is_released_if_the_request_has_no_room_for_forwarding_headers() {
     let upstream = Upstream::payments();
     let setup = Setup::start(&upstream, "[server]\nmax_header_bytes = '2MiB'", []);
+
     // Only HTTP/2 admits enough headers to fill a `HeaderMap`.
     let mut request = H2Client::pay("k1");
     let headers = request.headers_mut().unwrap();
@@ -407,11 +419,13 @@ fn failed_renewal_is_repeated_and_a_pending_one_precedes_the_outcome() {
         "lease = \"6s\"",
         [Fault::reply(WriteKind::Renewal, indeterminate()), overtaken],
     );
+
     setup.pay().assert_executed(201);
     assert_eq!(
         setup.writes.lock()[..3],
         [WriteKind::Claim, WriteKind::Renewal, WriteKind::Renewal]
     );
+
     setup.pay().assert_replayed(201);
     assert_eq!(upstream.executions_total(), 1);
 }
@@ -452,6 +466,7 @@ fn shutdown_cancels_the_retry_of_a_release() {
         "",
         [Fault::reply(WriteKind::Release, unreachable()), endless],
     );
+
     setup.pay().assert_marked(429, "unrecorded");
     retry.recv_timeout(DEADLINE).unwrap();
     setup.proxy.shutdown.advance(Phase::GraceExpired);
@@ -475,6 +490,7 @@ fn release_is_not_retried_on_a_frozen_store() {
         )
     });
     let setup = Setup::start(&upstream, "lease = \"2s\"", faults);
+
     setup.pay().assert_marked(429, "unrecorded");
     setup
         .pay_until_settled()
@@ -502,6 +518,7 @@ fn outcome_write_is_repeated_after_every_transient_error() {
         "",
         replies.map(|reply| Fault::reply(WriteKind::Completion, reply)),
     );
+
     setup.pay().assert_marked(201, "unrecorded");
     setup.pay_until_settled().assert_replayed(201);
     assert_eq!(
@@ -529,6 +546,7 @@ fn outcome_write_ends_at_a_definite_reply() {
         let upstream = Upstream::payments();
         let faults = [unreachable(), reply].map(|reply| Fault::reply(WriteKind::Completion, reply));
         let setup = Setup::start(&upstream, "lease = \"2s\"", faults);
+
         setup.pay().assert_marked(201, "unrecorded");
         setup
             .pay_until_settled()
@@ -572,9 +590,11 @@ fn result_of_a_probe_is_replayed_only_once_it_is_stored() {
     let faults = [unreachable(), Ok(Written::Conflict(None))]
         .map(|reply| Fault::reply(WriteKind::Resolution, reply));
     let setup = Setup::start(&upstream, config, faults);
+
     setup
         .pay()
         .assert_problem(502, "outcome-unknown", "unknown");
+
     let retry = || {
         wait_for("a probe", || {
             Some(setup.pay()).filter(|reply| reply.problem_type() != "outcome-unknown")

@@ -25,6 +25,7 @@ fn failure_inside_a_200_is_probed() {
     let proxy = with_probe(Proxy::builder(&upstream), "0s")
         .defaults("outcome.unknown_if = ['json:/errors']")
         .start();
+
     assert_eq!(
         proxy
             .send(&Req::pay("k1"))
@@ -32,6 +33,7 @@ fn failure_inside_a_200_is_probed() {
             .text(),
         FAILURE
     );
+
     upstream.set_script(by_method(pay, not_found));
     proxy.send(&Req::pay("k1")).assert_executed(201);
     proxy.send(&Req::pay("k1")).assert_replayed(201);
@@ -48,6 +50,7 @@ fn condition_with_a_value_wins_and_then_unknown_if() {
         )
         .defaults("outcome.release_if = ['json:/errors/0/code=AUTH', 'xml:/r/Fault/code=s:Auth']")
         .start();
+
     let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
     encoder.write_all(FAILURE.as_bytes()).unwrap();
     let compressed = encoder.finish().unwrap();
@@ -100,6 +103,7 @@ fn condition_with_a_value_wins_and_then_unknown_if() {
         ),
         (200, plain, "<r><Result/></r>".into(), "executed"),
     ];
+
     for (index, (status, header, body, expected)) in cases.into_iter().enumerate() {
         upstream.set_script(Script::on_request(move |exchange| {
             exchange.execute();
@@ -111,6 +115,7 @@ fn condition_with_a_value_wins_and_then_unknown_if() {
             expected,
             "case {index}"
         );
+
         let retry = proxy.send(&Req::pay(&key));
         assert_eq!(
             retry.problem_type() == "outcome-unknown",
@@ -132,12 +137,15 @@ fn matching_response_is_not_sampled_by_a_check() {
         .defaults(BY_STAMP)
         .defaults("outcome.unknown_if = ['json:/amount=0']")
         .start();
+
     proxy
         .send(&transfer("failed").body(r#"{"amount": 0}"#))
         .assert_marked(201, "unknown");
     proxy.send(&transfer("paid")).assert_executed(201);
+
     let series = "oncegate_probe_checks_total{route=\"_defaults\",verdict=\"executed\"}";
     proxy.wait_until(series, || Scrape::fetch(&proxy).get(series) == 1.0);
+
     let stamp = |row: usize| {
         api.state.lock().unwrap().rows[row]["reference"]
             .as_str()
@@ -156,6 +164,7 @@ fn matching_response_is_not_sampled_by_a_check() {
 #[test]
 fn invalid_condition_is_refused() {
     let upstream = Upstream::payments();
+
     for (line, message) in [
         ("outcome.release_if = ['json:/errors']", "requires a value"),
         (

@@ -15,13 +15,16 @@ fn unknown_outcome_is_reexecuted_only_with_retry_policy() {
     let proxy = Proxy::builder(&upstream)
         .route("name = \"retry\"\npath = \"/retry\"\nunknown = \"retry\"")
         .start();
+
     proxy
         .send(&Req::pay("hold"))
         .assert_problem(502, "outcome-unknown", "unknown");
+
     let retry = Req::post("/retry").auth("a").key("retry");
     proxy
         .send(&retry)
         .assert_problem(502, "outcome-unknown", "unknown");
+
     upstream.set_script(Script::pay());
     proxy
         .send(&Req::pay("hold"))
@@ -41,6 +44,7 @@ fn unknown_outcome_response_has_a_timestamp() {
         exchange.close();
     }));
     let proxy = Proxy::builder(&upstream).start();
+
     proxy.send(&Req::pay("k1"));
     let held = proxy.send(&Req::pay("k1"));
     held.assert_problem(409, "outcome-unknown", "unknown");

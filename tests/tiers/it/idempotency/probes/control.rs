@@ -86,6 +86,7 @@ fn empty_result_is_no_success_although_the_control_passes() {
             );
         }));
         let proxy = Proxy::builder(&upstream).defaults(BY_KEY).start();
+
         proxy
             .send(&Req::pay("k1"))
             .assert_problem(502, "outcome-unknown", "unknown");
@@ -125,6 +126,7 @@ fn control_must_get_the_status_of_a_lookup() {
             .defaults(BY_KEY)
             .defaults("probe.not_executed = [410]")
             .start();
+
         proxy
             .send(&Req::pay("k1"))
             .assert_problem(502, "outcome-unknown", "unknown");
@@ -163,10 +165,12 @@ fn control_replaces_only_what_identifies_the_operation() {
     let request = Req::post("/pay")
         .auth("a")
         .body(r#"{"order": 7, "amount": 5}"#);
+
     proxy
         .send(&request)
         .assert_problem(502, "outcome-unknown", "unknown");
     proxy.send(&request).assert_replayed(200);
+
     let requests = upstream.requests();
     let [probe, control] = [1, 2].map(|index| {
         requests[index]
@@ -215,6 +219,7 @@ fn control_keeps_the_quotes_that_the_probe_needed() {
         );
     }));
     let proxy = Proxy::builder(&upstream).defaults(BY_KEY).start();
+
     proxy
         .send(&Req::pay("k1"))
         .assert_problem(502, "outcome-unknown", "unknown");
@@ -245,6 +250,7 @@ fn explain_runs_the_control() {
         exchange.respond(200, &[], b"null")
     }));
     let builder = Proxy::builder(&upstream).defaults(BY_KEY);
+
     builder.write();
     let (file, request) = (
         builder.file(),
@@ -257,6 +263,7 @@ fn explain_runs_the_control() {
             "Idempotency-Key: k1",
         ],
     );
+
     let output = run_cli(
         &[
             &["explain", "--probe", "-c", file.to_str().unwrap()][..],

@@ -88,6 +88,7 @@ fn fetch_goes_to_the_service_of_its_route() {
         )
         .route("name = 'direct'\npath = '/direct'\nprobe.upstream = ''")
         .start();
+
     proxy
         .send(&Req::pay("k1"))
         .assert_problem(502, "outcome-unknown", "unknown");
@@ -96,6 +97,7 @@ fn fetch_goes_to_the_service_of_its_route() {
         "from the service"
     );
     assert_eq!((probe_count(&api), service.requests().len()), (0, 3));
+
     let direct = Req::post("/direct").auth("a").key("k2");
     proxy
         .send(&direct)
@@ -121,6 +123,7 @@ fn failure_of_the_service_only_holds_the_record() {
     );
     let builder = || builder(&api, &service.url());
     let (proxy, checked) = (builder().start(), builder());
+
     checked.write();
     assert_eq!(
         check_status(&doctor(&checked.file()).1, "lookup service"),
@@ -129,6 +132,7 @@ fn failure_of_the_service_only_holds_the_record() {
     proxy
         .send(&Req::pay("paid-1"))
         .assert_problem(502, "outcome-unknown", "unknown");
+
     service.stop();
     for _ in 0..4 {
         proxy
@@ -136,11 +140,13 @@ fn failure_of_the_service_only_holds_the_record() {
             .assert_problem(409, "outcome-unknown", "unknown");
     }
     proxy.wait_log_text("(probe.upstream)");
+
     let (code, rows) = doctor(&checked.file());
     assert!(
         code == 69 && row(&rows, "lookup service").contains(&service.url()),
         "{rows:?}"
     );
+
     assert_eq!(
         (
             check_status(&rows, "upstream"),
@@ -148,6 +154,7 @@ fn failure_of_the_service_only_holds_the_record() {
         ),
         ("ok", 200)
     );
+
     service.restart();
     proxy.send(&Req::pay("paid-1")).assert_replayed(200);
     assert_eq!((probe_count(&api), api.executions_total()), (0, 1));
@@ -161,12 +168,15 @@ fn reload_with_another_service_waits_for_a_new_check() {
         Upstream::start(lookup()),
     );
     let proxy = builder(&api, &old.url()).start();
+
     proxy.send(&Req::pay("paid-1")).assert_executed(201);
     wait_for_checks(&proxy, "executed", 1);
+
     api.set_script(by_method(lose_response, not_found));
     proxy
         .send(&Req::pay("k"))
         .assert_problem(502, "outcome-unknown", "unknown");
+
     proxy.reload(&builder(&api, &new.url())).unwrap();
     proxy
         .send(&Req::pay("k"))
@@ -185,6 +195,7 @@ fn reload_with_another_service_waits_for_a_new_check() {
 fn explain_asks_the_service() {
     let (api, service) = (Upstream::payments(), Upstream::start(lookup()));
     let builder = builder(&api, &service.url());
+
     builder.write();
     let (file, request) = (
         builder.file(),
@@ -197,6 +208,7 @@ fn explain_asks_the_service() {
             "Idempotency-Key: paid-1",
         ],
     );
+
     let output = run_cli(
         &[
             &["explain", "--probe", "-c", file.to_str().unwrap()][..],
@@ -219,6 +231,7 @@ fn explain_asks_the_service() {
 #[test]
 fn check_refuses_other_addresses() {
     let api = Upstream::payments();
+
     for (value, message) in [
         ("'https://127.0.0.1:9500'", "does not support TLS"),
         ("'http://127.0.0.1:9500/lookup'", "must not have a path"),
@@ -234,6 +247,7 @@ fn check_refuses_other_addresses() {
             .defaults(&format!(
                 "unknown = 'probe'\nprobe.path = '/{{key}}'\nprobe.upstream = {value}"
             ));
+
         builder.write();
         let output = run_cli(&["check", builder.file().to_str().unwrap()]);
         let text = output.stdout + &output.stderr;

@@ -47,9 +47,11 @@ fn matching_element_is_replayed() {
         |exchange: &mut Exchange| list(exchange, &format!(r#"{{"order_id": "A-10"}}, {FOUND}"#));
     let upstream = Upstream::start(by_method(lose_response, search));
     let proxy = builder(&upstream, "1h", &format!("{SEARCH}probe.status = 201")).start();
+
     proxy
         .send(&payment())
         .assert_problem(502, "outcome-unknown", "unknown");
+
     for _ in 0..2 {
         let response = proxy.send(&payment());
         assert_eq!(response.assert_replayed(201).text(), FOUND);
@@ -58,6 +60,7 @@ fn matching_element_is_replayed() {
             (Some("application/json"), None)
         );
     }
+
     let probe = upstream.last_request();
     assert_eq!(
         (&*probe.target, probe.header("Accept")),
@@ -91,16 +94,19 @@ fn fetched_response_is_replayed_and_a_failed_fetch_holds_the_record() {
         ),
     )
     .start();
+
     proxy
         .send(&payment())
         .assert_problem(502, "outcome-unknown", "unknown");
     proxy
         .send(&payment())
         .assert_problem(409, "outcome-unknown", "unknown");
+
     proxy.wait_log_text("probe.fetch: status 404");
     proxy
         .send(&payment())
         .assert_problem(409, "outcome-unknown", "unknown");
+
     let response = proxy.send(&payment());
     assert_eq!(
         (
@@ -134,6 +140,7 @@ fn result_with_a_slash_is_not_fetched() {
         &format!("{SEARCH}probe.fetch = '/payments/{{result:/id}}'"),
     )
     .start();
+
     proxy
         .send(&payment())
         .assert_problem(502, "outcome-unknown", "unknown");
@@ -169,9 +176,11 @@ fn empty_array_executes_only_after_settle() {
         let post = move |exchange: &mut Exchange| attempts.lock().unwrap().pop().unwrap()(exchange);
         let upstream = Upstream::start(by_method(post, |exchange| list(exchange, "")));
         let proxy = builder(&upstream, settle, SEARCH).start();
+
         proxy
             .send(&payment())
             .assert_problem(502, "outcome-unknown", "unknown");
+
         let retry = proxy.send(&payment());
         if executions == 1 {
             retry.assert_executed(201);
@@ -203,9 +212,11 @@ fn other_responses_hold_the_record_and_the_log_says_why() {
         &format!("{SEARCH}max_response_body = '1KiB'"),
     )
     .start();
+
     proxy
         .send(&payment())
         .assert_problem(502, "outcome-unknown", "unknown");
+
     for (status, body, reason) in [
         (200, r#"{"items": [{"order_id": "B-2"}]}"#, "0 of 1 results"),
         (
@@ -251,6 +262,7 @@ fn unusable_value_holds_the_record() {
         )
         .replace("key.sources", "#");
     let proxy = builder(&upstream, "0s", &lines).start();
+
     let values = [
         "null",
         "\"\"",
@@ -277,6 +289,7 @@ fn unusable_value_holds_the_record() {
                 .body(r#"{"kind": "a", "order_id": 1}"#),
         );
     }
+
     // The search for this one is sent, but its empty result does not count.
     requests.push(payment());
     for (index, request) in requests.iter().enumerate() {
@@ -291,6 +304,7 @@ fn unusable_value_holds_the_record() {
             .send(&request)
             .assert_problem(409, "outcome-unknown", "unknown");
     }
+
     proxy.wait_log_text("{json:/kind} is missing");
     assert_eq!(
         (probe_count(&upstream), upstream.executions_total()),
@@ -315,6 +329,7 @@ fn every_kind_of_placeholder_is_escaped() {
         .body("f=x+y")
         .without("Content-Type")
         .header("Content-Type", "application/x-www-form-urlencoded");
+
     let problem = proxy.send(&request).json();
     proxy.send(&request).assert_replayed(200);
     let record_id = problem["record_id"].as_str().unwrap();
@@ -337,6 +352,7 @@ fn check_refuses_probes_that_can_give_a_wrong_answer() {
     let upstream = Upstream::payments();
     let search = |from: &str, to: &str| SEARCH.replace(from, to);
     let with = |line: &str| format!("{SEARCH}{line}");
+
     for (lines, message) in [
         (
             "probe.path = '/p?id={key}'",
@@ -467,6 +483,7 @@ fn check_refuses_probes_that_can_give_a_wrong_answer() {
             "{output}"
         );
     }
+
     let ambiguous = "name = 'a'\npath = '/a/{key}'\nunknown = 'probe'\nprobe.path = '/a/{key}'";
     assert!(
         check(&Proxy::builder(&upstream).route(ambiguous))
@@ -486,6 +503,7 @@ fn check_refuses_probes_that_can_give_a_wrong_answer() {
     ] {
         assert_eq!(check(&builder(&upstream, "2m", lines)).0, 0, "{lines}");
     }
+
     let (code, output) = check(&builder(
         &upstream,
         "2m",
@@ -520,6 +538,7 @@ fn explain_tries_the_probe_without_executing() {
         }
     }));
     let builder = builder(&upstream, "2m", SEARCH);
+
     builder.write();
     let file = builder.file();
     for (path, id, code, expected) in [
@@ -580,6 +599,7 @@ fn explain_shows_the_url_and_a_redirect_without_credentials() {
         let location = exchange.request.target.replace('?', "/?");
         exchange.respond(301, &[("Location", &location)], b"");
     }));
+
     let lines = "scope = ['query:t']\nstamp = 'json:/r'\n\
          probe.path = '/p?r={stamp}&p={json:/password}'\nprobe.match = { '/r' = '{stamp}' }";
     let builder = builder(&upstream, "2m", lines);
@@ -599,6 +619,7 @@ fn explain_shows_the_url_and_a_redirect_without_credentials() {
     ]
     .concat();
     assert!(run_cli(&command).stderr.contains("pass one with --stamp"));
+
     let output = run_cli(&[&command[..], &["--stamp", "abc"]].concat());
     for line in [
         &*format!("GET {}/p?r=abc&p=…\n", upstream.url()),

@@ -37,6 +37,7 @@ fn only_the_stamp_is_added_and_the_record_shows_it() {
         format!("--b\r\nContent-Disposition: form-data; name=\"{name}\"\r\n\r\n{value}\r\n")
     };
     let large = format!(r#"{{"a": {{ }}, "b": "{}"}}"#, "x".repeat(2 << 20));
+
     for (field, request, target, body) in [
         (
             "json:/r",
@@ -71,8 +72,10 @@ fn only_the_stamp_is_added_and_the_record_shows_it() {
         let proxy = Proxy::builder(&upstream)
             .defaults(&format!("stamp = '{field}'"))
             .start();
+
         proxy.send(&request).assert_executed(201);
         proxy.send(&request).assert_replayed(201);
+
         let (record, received) = (only_record(&proxy), upstream.last_request());
         let stamp = record["stamp"].as_str().unwrap();
         assert_eq!(
@@ -88,6 +91,7 @@ fn only_the_stamp_is_added_and_the_record_shows_it() {
             received.header("Content-Length"),
             Some(&*received.body.bytes.len().to_string())
         );
+
         assert!(
             expect_success(keys(&proxy, &["show", record["id"].as_str().unwrap()])).contains(stamp)
         );
@@ -109,6 +113,7 @@ fn request_that_cannot_be_edited_is_forwarded_unchanged_and_never_probed_by_stam
         .defaults(BY_STAMP)
         .defaults("probe.settle = '0s'\nprobe.verify = false")
         .start();
+
     api.upstream.set_script(Script::on_request(lose_request));
     let cases = [
         (r#"{"reference": "mine"}"#, None),
@@ -128,10 +133,12 @@ fn request_that_cannot_be_edited_is_forwarded_unchanged_and_never_probed_by_stam
             .send(&request)
             .assert_problem(502, "outcome-unknown", "unknown");
         assert_eq!(api.upstream.last_request().body.bytes, body.as_bytes());
+
         proxy
             .send(&request)
             .assert_problem(409, "outcome-unknown", "unknown");
     }
+
     proxy.wait_log_text("{stamp} is missing");
     assert_eq!((api.upstream.requests().len(), unstamped(&proxy)), (7, 7.0));
     assert!(
@@ -148,6 +155,7 @@ fn shadow_mode_and_requests_without_a_key_are_not_stamped() {
     let proxy = builder
         .route("name = 'shadow'\npath = '/shadow'\nmode = 'shadow'")
         .start();
+
     for request in [
         post("/shadow", "application/json", "{}"),
         post("/p", "application/json", "{}").without("Idempotency-Key"),
@@ -161,12 +169,14 @@ fn shadow_mode_and_requests_without_a_key_are_not_stamped() {
 fn identical_operations_each_get_their_own_result() {
     let api = Transfers::start();
     let proxy = Proxy::builder(&api.upstream).defaults(BY_STAMP).start();
+
     api.lose_responses();
     for key in ["1", "2", "3"] {
         proxy
             .send(&transfer(key))
             .assert_problem(502, "outcome-unknown", "unknown");
     }
+
     for id in 1..=3 {
         assert_eq!(
             proxy
@@ -187,11 +197,13 @@ fn request_hash_is_resolved_by_its_stamp_and_then_kept_only_for_its_window() {
     let proxy = Proxy::builder(&api.upstream)
         .route(&format!("{route}\n{BY_STAMP}"))
         .start();
+
     api.lose_responses();
     proxy
         .send(&transfer("1"))
         .assert_problem(502, "outcome-unknown", "unknown");
     proxy.send(&transfer("2")).assert_replayed(200);
+
     let target = format!("/records/{}", only_record(&proxy)["id"].as_str().unwrap());
     assert_eq!(
         Req::get(&target)
@@ -212,24 +224,29 @@ fn every_attempt_has_the_same_stamp_even_after_a_crash() {
     let mut proxy = builder
         .defaults("probe.settle = '0s'\nprobe.verify = false")
         .start();
+
     api.lose_requests();
     proxy
         .send(&transfer("k"))
         .assert_problem(502, "outcome-unknown", "unknown");
+
     proxy.kill_9();
     proxy.restart();
     proxy
         .send(&transfer("k"))
         .assert_problem(502, "outcome-unknown", "unknown");
+
     api.lose_responses();
     proxy
         .send(&transfer("k"))
         .assert_problem(502, "outcome-unknown", "unknown");
+
     let stamp = only_record(&proxy)["stamp"].clone();
     assert_eq!(
         proxy.send(&transfer("k")).assert_replayed(200).json()["reference"],
         stamp
     );
+
     let posts = api
         .upstream
         .requests()
@@ -250,10 +267,12 @@ fn record_from_before_the_stamp_was_added_or_moved_is_held() {
     for earlier in ["", "stamp = 'json:/note'"] {
         let api = Transfers::start();
         let proxy = Proxy::builder(&api.upstream).defaults(earlier).start();
+
         api.lose_responses();
         proxy
             .send(&transfer("k"))
             .assert_problem(502, "outcome-unknown", "unknown");
+
         let later = Proxy::builder(&api.upstream)
             .defaults(BY_STAMP)
             .defaults("probe.settle = '0s'\nprobe.verify = false");
@@ -273,10 +292,12 @@ fn takeover_that_cannot_carry_the_stamp_removes_it_from_the_record() {
     let upstream = Upstream::start(Script::on_request(lose_request));
     let builder = || Proxy::builder(&upstream).defaults("unknown = 'retry'");
     let proxy = builder().defaults("stamp = 'json:/reference'").start();
+
     proxy
         .send(&transfer("k"))
         .assert_problem(502, "outcome-unknown", "unknown");
     assert!(only_record(&proxy)["stamp"].is_string());
+
     proxy.reload(&builder()).unwrap();
     proxy
         .send(&transfer("k"))
@@ -293,12 +314,15 @@ fn refusal_by_a_unique_index_is_resolved_by_the_next_probe() {
     let proxy = builder
         .defaults("probe.settle = '0s'\nprobe.verify = false")
         .start();
+
     api.lose_responses();
     proxy
         .send(&transfer("k"))
         .assert_problem(502, "outcome-unknown", "unknown");
+
     api.hide_rows(true);
     proxy.send(&transfer("k")).assert_marked(400, "unknown");
+
     api.hide_rows(false);
     assert_eq!(
         proxy.send(&transfer("k")).assert_replayed(200).json()["id"],

@@ -32,10 +32,12 @@ fn start() -> (Transfers, Proxy) {
 #[test]
 fn older_equal_operation_is_not_taken_for_this_one() {
     let (api, proxy) = start();
+
     api.lose_requests();
     proxy
         .send(&transfer("k"))
         .assert_problem(502, "outcome-unknown", "unknown");
+
     api.lose_responses();
     proxy
         .send(&transfer("k"))
@@ -50,10 +52,12 @@ fn older_equal_operation_is_not_taken_for_this_one() {
 #[test]
 fn since_refers_to_the_first_attempt_after_takeovers() {
     let (api, proxy) = start();
+
     api.lose_requests();
     proxy
         .send(&transfer("k"))
         .assert_problem(502, "outcome-unknown", "unknown");
+
     let first =
         humantime::parse_rfc3339(records(&proxy, &[])[0]["since"].as_str().unwrap()).unwrap();
     let since =
@@ -65,6 +69,7 @@ fn since_refers_to_the_first_attempt_after_takeovers() {
             .send(&transfer("k"))
             .assert_problem(502, "outcome-unknown", "unknown");
     }
+
     let probes = api
         .upstream
         .requests()
@@ -113,6 +118,7 @@ fn action_is_confirmed_only_by_a_recent_change_of_its_object() {
             Proxy::builder(&upstream).route(route).start(),
             Req::post("/payments/7/cancel").auth("a").key("k"),
         );
+
         proxy
             .send(&request)
             .assert_problem(502, "outcome-unknown", "unknown");
@@ -130,6 +136,7 @@ fn action_is_confirmed_only_by_a_recent_change_of_its_object() {
 fn explain_takes_a_sample_time() {
     let (api, _proxy) = start();
     let builder = Proxy::builder(&api.upstream).defaults(BY_TIME);
+
     builder.write();
     let (file, earlier) = (builder.file(), (unix_time() - 7200).to_string());
     for (options, expected) in [

@@ -21,12 +21,15 @@ fn concurrent_retries_share_an_inconclusive_probe() {
         exchange.respond(500, &[], b"");
     }));
     let proxy = with_probe(Proxy::builder(&upstream), "0s").start();
+
     proxy
         .send(&Req::pay("k1"))
         .assert_problem(502, "outcome-unknown", "unknown");
+
     let address = proxy.address().clone();
     let retries = in_background(move || parallel(8, |_| Req::pay("k1").send(&address)));
     latch.wait_for_waiters(1);
+
     // Waiting retries are not observable, so allow time for them to arrive. Late ones start a new
     // probe, which is also valid.
     std::thread::sleep(Duration::from_millis(200));
@@ -58,6 +61,7 @@ fn quoted_key_is_looked_up_with_and_without_its_quotes() {
             );
         }));
         let proxy = with_probe(Proxy::builder(&upstream), "0s").start();
+
         proxy
             .send(&Req::pay("k1"))
             .assert_problem(502, "outcome-unknown", "unknown");
@@ -84,6 +88,7 @@ fn probe_carries_the_csrf_token_of_the_retry() {
         );
     }));
     let proxy = with_probe(Proxy::builder(&upstream), "0s").start();
+
     proxy
         .send(&Req::pay("k1").header("X-WP-Nonce", "old"))
         .assert_problem(502, "outcome-unknown", "unknown");
@@ -105,6 +110,7 @@ fn probe_carries_only_credentials_and_forwarding_headers() {
         )
         .route("name = \"all\"\npath = \"/all\"\nscope = []")
         .start();
+
     let with_extra_headers = |request: Req| {
         request
             .header("X-Junk", "junk")
@@ -114,6 +120,7 @@ fn probe_carries_only_credentials_and_forwarding_headers() {
             .header("X-Forwarded-For", "6.6.6.6")
             .header("CDN-Loop", "other")
     };
+
     let probe_for = |request: Req| {
         proxy
             .send(&request)
@@ -121,12 +128,14 @@ fn probe_carries_only_credentials_and_forwarding_headers() {
         proxy.send(&request).assert_replayed(200);
         upstream.last_request()
     };
+
     let forwarding = [
         ("X-Forwarded-For", "127.0.0.1"),
         ("X-Forwarded-Host", "api.test"),
         ("X-Forwarded-Proto", "http"),
     ];
     let lower = |name: &str| name.to_ascii_lowercase();
+
     let check = |request: crate::support::upstream::Request, credentials: &[(&str, &str)]| {
         let mut headers: Vec<(String, String)> = pairs(&request.head.headers)
             .iter()
@@ -152,6 +161,7 @@ fn probe_carries_only_credentials_and_forwarding_headers() {
         assert_eq!(headers, expected);
         assert!(request.body.bytes.is_empty());
     };
+
     let request = probe_for(with_extra_headers(
         Req::pay("k1")
             .header("x-api-key", "k")
@@ -166,6 +176,7 @@ fn probe_carries_only_credentials_and_forwarding_headers() {
             && request.header_names().contains(&"x-api-key"),
         "header case should be preserved"
     );
+
     check(
         request,
         &[
@@ -174,6 +185,7 @@ fn probe_carries_only_credentials_and_forwarding_headers() {
             ("Cookie", "sid=1; other=2"),
         ],
     );
+
     let cookies = Req::post("/session")
         .key("k2")
         .auth("not a source")
@@ -212,6 +224,7 @@ fn probe_carries_the_fingerprinted_headers_that_select_data() {
         ("Iffy", "1"),
         ("X-Api-Key", "k"),
     ];
+
     let omitted = [
         ("If-Match", "*"),
         ("If_None_Match", "*"),
@@ -221,6 +234,7 @@ fn probe_carries_the_fingerprinted_headers_that_select_data() {
         ("X-Amz-Target", "Payments.Create"),
         ("Accept-Encoding", "gzip"),
     ];
+
     let headers = || sent.iter().chain(&omitted);
     let proxy = Proxy::builder(&upstream)
         .defaults(&format!(
@@ -236,6 +250,7 @@ fn probe_carries_the_fingerprinted_headers_that_select_data() {
     let request = headers().fold(Req::pay("k1"), |request, (name, value)| {
         request.header(name, value)
     });
+
     proxy
         .send(&request)
         .assert_problem(502, "outcome-unknown", "unknown");
@@ -244,6 +259,7 @@ fn probe_carries_the_fingerprinted_headers_that_select_data() {
         (probe_count(&upstream), upstream.executions_total()),
         (2, 1)
     );
+
     for probe in &upstream.requests()[1..] {
         assert!(
             sent.iter()
@@ -268,6 +284,7 @@ fn key_is_percent_encoded_in_probe_path() {
              probe = { path = '/payments?key={key}', match = { '/k' = '{key}' } }",
         )
         .start();
+
     for (key, target) in [
         ("100%", "/payments/100%25"),
         ("%2F..%2f", "/payments/%252F..%252f"),
@@ -287,6 +304,7 @@ fn key_is_percent_encoded_in_probe_path() {
         assert_eq!(upstream.last_request().target, target);
         assert_eq!(upstream.executions(key), 1);
     }
+
     let query = Req::post("/query").auth("a").key("a&key=/b");
     proxy
         .send(&query)
@@ -296,6 +314,7 @@ fn key_is_percent_encoded_in_probe_path() {
         upstream.last_request().target,
         "/payments?key=a%26key%3D%2Fb"
     );
+
     // Servers resolve dot segments and slashes even when encoded, so these keys are never probed.
     let before = upstream.requests().len();
     for key in [".", "..", "INV/2026/0042", "../../internal/config", r"a\\b"] {
@@ -318,6 +337,7 @@ fn mismatch_or_changed_caller_does_not_probe() {
     // Header `{"alg":"none"}`, payload `{"sub":"me"}`.
     let token = |signature: &str| format!("eyJhbGciOiJub25lIn0.eyJzdWIiOiJtZSJ9.{signature}");
     let request = Req::post("/pay").key("k1").auth(&token("AAAA"));
+
     proxy
         .send(&request)
         .assert_problem(502, "outcome-unknown", "unknown");
@@ -328,6 +348,7 @@ fn mismatch_or_changed_caller_does_not_probe() {
         .send(&request.clone().body("{}"))
         .assert_problem(422, "key-reused", "mismatch");
     assert_eq!(probe_count(&upstream), 0);
+
     proxy.send(&request).assert_replayed(200);
     proxy
         .send(&request.auth(&token("BBBB")))
@@ -346,9 +367,11 @@ fn probe_is_cancelled_after_shutdown_grace() {
     let mut proxy = with_probe(Proxy::builder(&upstream), "0s")
         .set("server", "shutdown_grace = \"300ms\"")
         .start();
+
     proxy
         .send(&Req::pay("k1"))
         .assert_problem(502, "outcome-unknown", "unknown");
+
     let mut client = Req::pay("k1").begin(proxy.address());
     latch.wait_for_waiters(1);
     proxy.sigterm();

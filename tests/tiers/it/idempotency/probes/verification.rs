@@ -63,17 +63,22 @@ fn recovery_waits_for_a_check_after_a_restart_or_a_change_of_the_probe() {
             .defaults(lines)
     };
     let mut proxy = stored("").start();
+
     proxy.send(&transfer("first")).assert_executed(201);
     wait_for_checks(&proxy, "executed", 1);
+
     lose_one(&api, &proxy);
     proxy.kill_9();
     proxy.restart();
     expect_held(&proxy, "no check of this probe has found");
+
     proxy.send(&transfer("second")).assert_executed(201);
     wait_for_checks(&proxy, "executed", 1);
+
     proxy.reload(&stored("probe.executed = ['2xx']")).unwrap();
     expect_held(&proxy, "no check of this probe has found");
     proxy.send(&transfer("third")).assert_executed(201);
+
     wait_for_checks(&proxy, "executed", 2);
     proxy.send(&transfer("lost")).assert_executed(201);
     assert_eq!(api.upstream.executions("lost"), 1);
@@ -83,14 +88,17 @@ fn recovery_waits_for_a_check_after_a_restart_or_a_change_of_the_probe() {
 fn missed_check_is_reported_and_outlasts_reloads() {
     let api = Transfers::start();
     let proxy = builder(&api, SETTLE).start();
+
     api.hide_rows(true);
     proxy.send(&transfer("first")).assert_executed(201);
     wait_for_checks(&proxy, "not_executed", 1);
+
     let warning = proxy.wait_log("the miss", |event| {
         event.to_string().contains("probe missed an operation")
     });
     assert_eq!(warning["level"], "WARN");
     proxy.send(&transfer("first")).assert_replayed(201);
+
     lose_one(&api, &proxy);
     for lines in ["probe.status = 201", ""] {
         proxy
@@ -105,21 +113,25 @@ fn missed_check_is_reported_and_outlasts_reloads() {
 fn only_a_first_success_is_checked() {
     let api = Transfers::start();
     let proxy = builder(&api, "outcome.release_if = ['json:/amount=0']").start();
+
     // A request that brings its own reference gets no stamp, and so no check of its release.
     proxy
         .send(&transfer("released").body(r#"{"amount": 0, "reference": "own"}"#))
         .assert_released(201);
+
     for status in [202, 303, 400, 500, 200] {
         api.state.lock().unwrap().status = Some(status);
         proxy
             .send(&transfer(&status.to_string()))
             .assert_executed(status);
     }
+
     wait_for_checks(&proxy, "executed", 1);
     let last = api.state.lock().unwrap().rows[5]["reference"]
         .as_str()
         .unwrap()
         .to_owned();
+
     // One check, and its control.
     let probes = api
         .upstream
@@ -161,9 +173,11 @@ fn running_check_takes_nothing_from_other_requests() {
     let proxy = builder
         .defaults("max_executions = 1\nunknown = 'probe'\nprobe.path = '/payments/{key}'")
         .start();
+
     proxy.send(&Req::pay("k1")).assert_executed(201);
     latch.wait_for_waiters(1);
     proxy.send(&Req::pay("k2")).assert_executed(201);
+
     latch.open();
     proxy.wait_log_text("check of the probe was inconclusive");
     proxy.send(&Req::pay("k1")).assert_replayed(201);
@@ -187,8 +201,10 @@ fn success_whose_body_is_not_stored_is_checked() {
     ));
     let lines = "max_response_body = '1KiB'\nunknown = 'probe'\nprobe.path = '/payments/{key}'";
     let proxy = Proxy::builder(&upstream).defaults(lines).start();
+
     proxy.send(&Req::pay("k1")).assert_executed(201);
     wait_for_checks(&proxy, "executed", 1);
+
     proxy
         .send(&Req::pay("k1"))
         .assert_problem(409, "response-not-stored", "executed");

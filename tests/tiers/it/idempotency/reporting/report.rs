@@ -310,13 +310,16 @@ fn unreachable_api_is_a_note_until_it_is_reached() {
 fn shadow_duplicates_are_a_problem_until_the_route_enforces() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).route(PAY).start();
+
     send_and_count(&proxy, &Req::pay("k"));
     proxy.expect_no_problem();
+
     send_and_count(&proxy, &Req::pay("k"));
     assert_eq!(
         kinds(&route(&proxy, "pay")["problems"]),
         ["shadow-duplicates"]
     );
+
     proxy
         .reload(&Proxy::builder(&upstream).route(&PAY.replace("shadow", "enforce")))
         .unwrap();
@@ -456,15 +459,18 @@ fn probe_confirms_and_then_recovers() {
     let api = Transfers::start();
     let builder = Proxy::builder(&api.upstream).defaults(BY_STAMP);
     let proxy = builder.start();
+
     assert_eq!(
         route(&proxy, "_defaults")["lost_response"]["kind"],
         "unchecked"
     );
+
     let confirms = after_a_check(&proxy, "first")["lost_response"].take();
     assert!(
         confirms["kind"] == "confirms-only" && confirms.to_string().contains("probe.settle"),
         "{confirms}"
     );
+
     proxy.reload(&builder.defaults(SETTLE)).unwrap();
     assert_eq!(
         route(&proxy, "_defaults")["lost_response"]["kind"],
@@ -483,6 +489,7 @@ fn list_without_a_total_only_confirms() {
         .defaults(&probe)
         .defaults(SETTLE)
         .start();
+
     let confirms = after_a_check(&proxy, "first")["lost_response"].take();
     assert!(
         confirms["kind"] == "confirms-only" && confirms.to_string().contains("probe.total"),
@@ -546,7 +553,9 @@ fn control_that_says_executed_is_a_problem() {
 fn third_inconclusive_check_in_a_row_is_a_problem() {
     let (_upstream, proxy) = with_constant_lookup(500, "");
     let checks = || Scrape::fetch(&proxy).sum("oncegate_probe_checks_total");
+
     assert_eq!(after_a_check(&proxy, "first")["problems"], json!([]));
+
     // Checks are ten seconds apart.
     let mut keys = 0..;
     for (count, expected) in [(2.0, &[][..]), (3.0, &["probe-inconclusive"])] {

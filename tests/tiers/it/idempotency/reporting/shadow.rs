@@ -22,6 +22,7 @@ fn would_be_rejections_are_forwarded_and_counted() {
             "{PAY}\nkey = {{ required = true }}\nmax_request_body = \"10B\""
         ))
         .start();
+
     let cases = [
         (Req::post("/pay").auth("a"), "key-missing"),
         (
@@ -75,13 +76,16 @@ fn concurrent_duplicate_counts_as_would_block() {
         exchange.respond(201, &[], b"x");
     }));
     let proxy = proxy_builder(&upstream).start();
+
     let first = Req::pay("k1").begin(proxy.address());
     upstream.wait_executions(1);
+
     // Shadow mode forwards a request without waiting for its claim.
     let claims = "oncegate_store_operation_seconds_count{op=\"claim\",backend=\"memory\"}";
     proxy.wait_until("the first request has claimed the key", || {
         Scrape::fetch(&proxy).get(claims) == 1.0
     });
+
     let (status, stats) = send_and_count(&proxy, &Req::pay("k1"));
     assert_eq!(
         (
@@ -104,14 +108,17 @@ fn retry_after_lost_response_counts_as_outcome_unknown() {
         }
     }));
     let proxy = proxy_builder(&upstream).start();
+
     let (status, stats) = send_and_count(&proxy, &Req::pay("k1"));
     assert_eq!((status, &stats["would_execute"]), (502, &1.into()));
+
     let (status, stats) = send_and_count(&proxy, &Req::pay("k1"));
     assert_eq!(
         (status, &stats["would_reject"]["outcome-unknown"]),
         (201, &1.into())
     );
     assert_eq!(stats["duplicates"]["unknown -> 201"], 1);
+
     // A 429 releases the key, so the retry is not a duplicate.
     upstream.set_script(Script::on_request(|exchange| {
         exchange.respond(429, &[], b"")
@@ -180,8 +187,10 @@ fn shadow_only_config_is_ready_without_a_store() {
         .defaults("mode = \"shadow\"")
         .store(&url)
         .start();
+
     assert_eq!(proxy.admin_get("/readyz").status, 200);
     proxy.send(&Req::pay("k1")).assert_unmarked(201);
+
     let config = std::fs::read_to_string(proxy.config.file()).unwrap();
     std::fs::write(
         proxy.config.file(),
@@ -197,6 +206,7 @@ fn shadow_only_config_is_ready_without_a_store() {
 fn enforce_mode_ignores_shadow_records() {
     let upstream = Upstream::payments();
     let proxy = proxy_builder(&upstream).start();
+
     send_and_count(&proxy, &Req::pay("k1"));
     let config = std::fs::read_to_string(proxy.config.file()).unwrap();
     std::fs::write(

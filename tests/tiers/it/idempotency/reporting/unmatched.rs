@@ -85,11 +85,13 @@ fn ignored_key_is_counted_and_warned_about_once_per_method() {
     let proxy = Proxy::builder(&upstream)
         .route("name = 'off'\npath = '/off'\nmode = 'off'")
         .start();
+
     for method in ["PUT", "PUT", "PUT", "DELETE", "INVENTED1", "INVENTED2"] {
         proxy
             .send(&Req::new(method, "/x").auth("a").key("k"))
             .assert_unmarked(201);
     }
+
     for request in [
         Req::new("PUT", "/x"),
         Req::pay("k"),
@@ -97,6 +99,7 @@ fn ignored_key_is_counted_and_warned_about_once_per_method() {
     ] {
         assert_eq!(proxy.send(&request).status, 201);
     }
+
     let scrape = Scrape::fetch(&proxy);
     let count = |method| {
         scrape.get(&format!(
@@ -107,6 +110,7 @@ fn ignored_key_is_counted_and_warned_about_once_per_method() {
         ["PUT", "DELETE", "other", "POST"].map(count),
         [3.0, 1.0, 2.0, 0.0]
     );
+
     proxy.wait_until("all requests are logged", || {
         proxy.log_count("oncegate::access") == 9
     });

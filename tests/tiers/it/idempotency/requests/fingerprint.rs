@@ -210,6 +210,7 @@ fn multipart_boundary_is_ignored_except_in_raw_mode() {
              Content-Type: text/plain\r\n\r\nfile\r\n--{boundary}--\r\n"
         )
     };
+
     let request = |boundary: &str, value: &str| {
         post_body(
             &format!("multipart/form-data; boundary={boundary}"),
@@ -218,6 +219,7 @@ fn multipart_boundary_is_ignored_except_in_raw_mode() {
         )
     };
     let (replay, mismatch) = ((201, "", "replayed"), (422, "key-reused", "mismatch"));
+
     for (fingerprint, (status, problem, label)) in [
         ("{}", replay),
         (r#"{ body = "multipart" }"#, replay),
@@ -225,6 +227,7 @@ fn multipart_boundary_is_ignored_except_in_raw_mode() {
     ] {
         let upstream = Upstream::payments();
         let proxy = start_proxy(&upstream, fingerprint);
+
         proxy.send(&request("one", "1")).assert_executed(201);
         proxy
             .send(&request("another-boundary", "1"))
@@ -270,6 +273,7 @@ fn body_none_ignores_only_the_body() {
         &["two", ""],
         &[],
     );
+
     let upstream = Upstream::payments();
     let proxy = start_proxy(&upstream, r#"{ body = "none" }"#);
     proxy.send(&Req::pay("k")).assert_executed(201);
@@ -287,6 +291,7 @@ fn all_values_of_listed_headers_are_compared() {
             .header("If-Match", "\"1\"")
             .header("X-Tenant", "t")
     };
+
     proxy.send(&request()).assert_executed(201);
     proxy.send(&request()).assert_replayed(201);
     proxy
@@ -330,6 +335,7 @@ fn large_json_and_forms_are_compared_byte_for_byte() {
         &[&first],
         &[&reordered],
     );
+
     let (first, reordered) = ("a&b&".repeat(5001), "b&a&".repeat(5001));
     assert_fingerprints(
         r#"{ body = "form" }"#,
@@ -344,6 +350,7 @@ fn large_json_and_forms_are_compared_byte_for_byte() {
 fn boundary_of_a_large_upload_is_ignored() {
     let upstream = Upstream::payments();
     let proxy = start_proxy(&upstream, "{}");
+
     for (boundary, status) in [("one", "executed"), ("two", "replayed")] {
         let body = format!(
             "--{boundary}\r\n\r\n{}\r\n--{boundary}--",
@@ -366,6 +373,7 @@ fn request_hash_refuses_a_body_that_cannot_be_normalized() {
     const MULTIPART: &str = "multipart/form-data; boundary=b";
     let large = "x".repeat(1 << 20);
     let part = "--b\r\nContent-Disposition: form-data; name=\"a\"\r\n\r\n1\r\n";
+
     for (format, content_type, valid, invalid) in [
         (
             "json",
@@ -403,12 +411,14 @@ fn request_hash_refuses_a_body_that_cannot_be_normalized() {
                 .body(body)
         };
         let compressed = request(valid).header("Content-Encoding", "gzip");
+
         for refused in invalid.iter().map(|body| request(body)).chain([compressed]) {
             proxy
                 .send(&refused)
                 .assert_problem(400, "key-invalid", "not-executed");
         }
         assert_eq!(upstream.executions_total(), 0, "{format}");
+
         // A key from the client does not depend on the body.
         for accepted in [request(valid), request(""), request(&invalid[0]).key("k")] {
             proxy.send(&accepted).assert_executed(201);

@@ -6,6 +6,7 @@ use crate::support::{client::Req, proxy::Proxy, upstream::Upstream};
 fn differences_outside_the_fingerprint_still_replay() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
+
     proxy.send(&Req::pay("k1")).assert_executed(201);
     let same = [
         Req::pay("k1").header("User-Agent", "other"),

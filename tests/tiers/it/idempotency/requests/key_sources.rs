@@ -146,6 +146,7 @@ fn body_without_a_key_is_forwarded_unless_one_is_required() {
     let proxy = builder(&upstream)
         .route("name = 'orders'\npath = '/orders/{id}'\nkey.required = true")
         .start();
+
     for (content_type, body) in [
         ("application/json", r#"{"id":null}"#),
         (FORM, "a=1"),
@@ -157,6 +158,7 @@ fn body_without_a_key_is_forwarded_unless_one_is_required() {
             assert_eq!(upstream.last_request().body.bytes, body.as_bytes());
         }
     }
+
     for path in ["/orders/1", "/orders/1%2F2"] {
         let response = proxy.send(&Req::post(path).auth("a"));
         assert!(
@@ -173,6 +175,7 @@ fn body_without_a_key_is_forwarded_unless_one_is_required() {
 fn shadow_mode_predicts_every_source_and_forwards_everything() {
     let upstream = Upstream::payments();
     let proxy = builder(&upstream).route(PAY).start();
+
     for (index, request) in keyed_requests().iter().enumerate() {
         assert_eq!(
             send_and_count(&proxy, request).1["would_execute"],
@@ -180,8 +183,10 @@ fn shadow_mode_predicts_every_source_and_forwards_everything() {
         );
         assert_eq!(send_and_count(&proxy, request).1["would_replay"], index + 1);
     }
+
     let mut stats = send_and_count(&proxy, &json("{}").without("authorization")).1;
     assert_eq!(stats["without_key"], 1);
+
     for (request, _, problem) in rejected_requests() {
         let before = stats["would_reject"][problem].as_u64().unwrap_or_default();
         stats = send_and_count(&proxy, &request).1;
@@ -203,9 +208,11 @@ fn shadow_mode_applies_the_request_hash_window() {
             .start()
     };
     let proxy = start("key.window = '1h'");
+
     send_and_count(&proxy, &json("{}"));
     assert_eq!(send_and_count(&proxy, &json("{}")).1["would_replay"], 1);
     assert_eq!(send_and_count(&proxy, &json("[]")).1["would_execute"], 2);
+
     let proxy = start("key.window = '100ms'");
     proxy.wait_until("the window ends", || {
         send_and_count(&proxy, &json("{}")).1["would_execute"] == 2
@@ -221,11 +228,13 @@ fn probe_uses_a_key_from_the_body_but_never_a_request_hash() {
         .route(&format!("name = 'pay'\npath = '/pay'\n{WITH_HASH}"))
         .start();
     let keyed = json(r#"{"id":"é 1"}"#);
+
     proxy
         .send(&keyed)
         .assert_problem(502, "outcome-unknown", "unknown");
     proxy.send(&keyed).assert_replayed(200);
     assert_eq!(upstream.last_request().target, "/payments/%C3%A9%201");
+
     proxy
         .send(&json("{}"))
         .assert_problem(502, "outcome-unknown", "unknown");
@@ -241,11 +250,13 @@ fn probe_uses_a_key_from_the_body_but_never_a_request_hash() {
 #[test]
 fn keys_are_not_logged_even_as_request_ids() {
     let upstream = Upstream::payments();
+
     for (mode, harmless_ids) in [("mode = 'enforce'", 1), ("mode = 'shadow'", 0)] {
         let proxy = builder(&upstream)
             .defaults(mode)
             .set("log", "level = 'debug'")
             .start();
+
         let query = Req::post("/pay?requestId=s3cret").auth("a");
         for request in [
             query,
@@ -254,6 +265,7 @@ fn keys_are_not_logged_even_as_request_ids() {
         ] {
             proxy.send(&request.header("X-Request-Id", "s3cret"));
         }
+
         proxy.send(&json(r#"{"id":"other"}"#).header("X-Request-Id", "harmless"));
         proxy.wait_until("all requests are logged", || {
             proxy.log_count("\"oncegate::access\"") == 4
@@ -328,6 +340,7 @@ fn check_says_that_a_star_is_not_a_wildcard() {
     ] {
         let builder = Proxy::builder(&Upstream::payments())
             .route(&format!("name = 'pay'\npath = '/pay'\n{line}"));
+
         builder.write();
         let output = crate::support::proxy::run_cli(&[
             "check",

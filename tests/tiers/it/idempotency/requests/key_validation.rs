@@ -15,6 +15,7 @@ fn with_key_headers(values: &[&str]) -> Req {
 fn keys_ignore_quoting_and_are_case_sensitive() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
+
     proxy
         .send(&with_key_headers(&["\"k1\""]))
         .assert_executed(201);
@@ -50,6 +51,7 @@ fn unusual_valid_keys_are_accepted() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
     let longest = "x".repeat(255);
+
     let quoted_longest = format!("\"{}\"", "y".repeat(255));
     let keys = [
         "8e03978e-40d5-43e8-bc93-6894a57f9324",
@@ -82,6 +84,7 @@ fn invalid_key_is_rejected() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
     let too_long = "x".repeat(256);
+
     let too_long_quoted = format!("\"{}\"", "x".repeat(256));
     let cases: &[(&str, &[&str])] = &[
         ("two lines", &["k1", "k2"]),
@@ -118,6 +121,7 @@ fn invalid_key_is_rejected() {
         // The rejected body was consumed, so the connection is reusable.
         client.expect_usable(&Req::get("/after"));
     }
+
     assert_eq!(upstream.executions("/after"), cases.len());
     assert_eq!(
         upstream.requests().len(),
@@ -132,9 +136,11 @@ fn missing_required_key_is_rejected() {
     let proxy = Proxy::builder(&upstream)
         .route("name = \"pay\"\npath = \"/pay\"\nmethods = [\"POST\"]\nkey = { required = true }")
         .start();
+
     let response = proxy.send(&Req::post("/pay").auth("a"));
     response.assert_problem(400, "key-missing", "not-executed");
     proxy.send(&Req::pay("k1")).assert_executed(201);
+
     // Other paths and methods need no key.
     proxy
         .send(&Req::post("/other").auth("a"))
@@ -151,6 +157,7 @@ fn equivalent_paths_cannot_bypass_required_key() {
             "name = \"pay\"\npath = \"/api/pay\"\nmethods = [\"POST\"]\nkey = { required = true }",
         )
         .start();
+
     let equivalent_paths = [
         "/api/pay",
         "/api/pay/",
@@ -177,6 +184,7 @@ fn equivalent_paths_cannot_bypass_required_key() {
         );
     }
     assert_eq!(upstream.executions_total(), 0);
+
     // Normalization only affects routing. The target is forwarded unchanged.
     proxy
         .send(&Req::post("//api/./p%61y;v=1").auth("a").key("k"))
@@ -189,9 +197,11 @@ fn paths_are_case_sensitive_unless_ignore_case() {
     let upstream = Upstream::payments();
     let route = "name = \"pay\"\npath = \"/pay\"\nkey = { required = true }";
     let proxy = Proxy::builder(&upstream).route(route).start();
+
     proxy
         .send(&Req::post("/PAY").auth("a"))
         .assert_unmarked(201);
+
     let proxy = Proxy::builder(&upstream)
         .route(&format!("{route}\nignore_case = true"))
         .start();
@@ -206,6 +216,7 @@ fn method_override_cannot_bypass_required_key() {
     let proxy = Proxy::builder(&upstream)
         .route("name = \"pay\"\npath = \"/pay\"\nmethods = [\"POST\"]\nkey = { required = true }")
         .start();
+
     for name in [
         "X-HTTP-Method-Override",
         "X-HTTP-Method",
@@ -228,6 +239,7 @@ fn method_override_cannot_bypass_required_key() {
 #[test]
 fn method_override_across_routes_is_rejected() {
     let upstream = Upstream::payments();
+
     let route = "name = \"change\"\npath = \"/pay\"\nmethods = [\"PATCH\"]\nmode = \"enforce\"\n\
          key = { required = true }";
     for mode in ["enforce", "shadow", "off"] {
@@ -245,6 +257,7 @@ fn method_override_across_routes_is_rejected() {
         }
     }
     assert_eq!(upstream.requests().len(), 0);
+
     // An override is allowed if the same route protects both methods.
     let both = "name = \"pay\"\npath = \"/pay\"\nkey = { required = true }";
     let proxy = Proxy::builder(&upstream).route(both).start();
@@ -285,6 +298,7 @@ fn request_without_host_is_routed_by_upstream_host() {
 fn connection_header_listing_key_or_credentials_is_rejected() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
+
     let options = [
         "close, Idempotency-Key",
         "idempotency-key",
@@ -303,6 +317,7 @@ fn connection_header_listing_key_or_credentials_is_rejected() {
             "{value}"
         );
     }
+
     let two_lines = Req::pay("k1")
         .header("Connection", "keep-alive")
         .header("Connection", "Idempotency-Key");
@@ -333,12 +348,14 @@ fn key_length_and_pattern_are_enforced() {
     let proxy = Proxy::builder(&upstream)
         .defaults("key = { max_length = 8, pattern = \"[0-9a-f]+\" }")
         .start();
+
     proxy
         .send(&with_key_headers(&["\"00ff\""]))
         .assert_executed(201);
     proxy
         .send(&with_key_headers(&["12345678"]))
         .assert_executed(201);
+
     for key in ["123456789", "xyz", "00ffx", "x00ff", "00FF"] {
         let response = proxy.send(&with_key_headers(&[key]));
         assert_eq!(

@@ -26,11 +26,13 @@ fn record_id_from_a_client_never_reaches_the_upstream() {
             .header(HEADER, "forged")
             .header("idempotency_record-ID", "forged")
     };
+
     for request in [Req::pay("k1"), Req::pay("k2").header("Connection", HEADER)] {
         proxy.send(&forge(request)).assert_executed(201);
         let sent = upstream.last_request().headers(HEADER).concat();
         assert_eq!(records(&proxy, &["--search", &sent])[0]["id"], sent);
     }
+
     let keyed = |path: &str| Req::post(path).key("k3").auth("a");
     for request in [
         Req::get("/pay"),
@@ -42,6 +44,7 @@ fn record_id_from_a_client_never_reaches_the_upstream() {
         assert_eq!(proxy.send(&forge(request)).status, 201);
         assert_eq!(upstream.last_request().header(HEADER), None);
     }
+
     let mut client = proxy.send_raw(format!(
         "POST /pay HTTP/1.1\r\nHost: api.test\r\n\
          Trailer: {HEADER}, idempotency_record_id, X-Sum\r\nTransfer-Encoding: chunked\r\n\r\n1\r\n\
@@ -64,6 +67,7 @@ fn only_problems_about_a_record_have_its_id() {
     let proxy = Proxy::builder(&upstream)
         .defaults("max_response_body = \"1B\"")
         .start();
+
     let expect_id = |request: Req, problem_type: &str| {
         let response = proxy.send(&request);
         assert_eq!(response.problem_type(), problem_type);
@@ -72,16 +76,20 @@ fn only_problems_about_a_record_have_its_id() {
             upstream.last_request().header(HEADER).unwrap()
         );
     };
+
     let mut first = Req::pay("k1").begin(proxy.address());
     latch.wait_for_waiters(1);
     expect_id(Req::pay("k1"), "in-progress");
     expect_id(Req::pay("k1").body("other"), "key-reused");
+
     latch.open();
     first.response().assert_executed(201);
     expect_id(Req::pay("k1"), "response-not-stored");
+
     upstream.set_script(execute_and_disconnect());
     expect_id(Req::pay("k2"), "outcome-unknown");
     expect_id(Req::pay("k2"), "outcome-unknown");
+
     upstream.stop();
     let unsent = proxy.send(&Req::pay("k3"));
     assert_eq!(
@@ -99,6 +107,7 @@ fn each_source_is_stored_and_an_unreadable_one_is_omitted() {
     let upstream = Upstream::payments();
     let setting = r#"reference = ["json:/n", "form:n", "query:n", "header:N", "path", "key"]"#;
     let proxy = Proxy::builder(&upstream).defaults(setting).start();
+
     let form = Req::new("POST", "/pay").header("Content-Type", "application/x-www-form-urlencoded");
     for (key, request, mut expected) in [
         (
@@ -139,6 +148,7 @@ fn request_id_that_reveals_the_key_is_not_stored() {
     let proxy = Proxy::builder(&upstream)
         .defaults(r#"key = { sources = ["header:Idempotency-Key", "json:/k"] }"#)
         .start();
+
     for request in [
         Req::pay("canary-1"),
         Req::post("/pay").auth("b").body(r#"{"k": "canary-1"}"#),
@@ -168,6 +178,7 @@ fn check_refuses_credentials_and_explain_shows_references() {
         std::fs::write(dir.path().join("oncegate.toml"), config).unwrap();
         run_cli_in(dir.path(), args)
     };
+
     for (sources, part, count) in [
         (
             "header:Authorization header:Cookie header:Proxy-Authorization header:Private-Token",
@@ -203,6 +214,7 @@ fn check_refuses_credentials_and_explain_shows_references() {
             "{output:?}"
         );
     }
+
     let harmless = "json:/authorization_id json:/checkout_session_id form:ClientToken json:/author \
          query:order";
     let output = run(

@@ -26,6 +26,7 @@ fn retry_that_starts_before_the_redirect_gets_the_replay() {
         let proxy = Proxy::builder(&upstream)
             .route(&format!("name = 'pay'\npath = '/payments'\n{rules}"))
             .start();
+
         for status in [301, 307, 308] {
             let request = |path| {
                 Req::post(path)
@@ -48,6 +49,7 @@ fn only_a_redirect_that_differs_by_the_slash_releases_the_key() {
     let proxy = Proxy::builder(&upstream)
         .route("name = 'own'\npath = '/own'\noutcome.store = [301]")
         .start();
+
     for (target, redirect, expected) in [
         ("/pay/", "301 /pay", "released"),
         ("/pay?a=1", "301 /pay/?a=1", "released"),
@@ -83,6 +85,7 @@ fn handler_that_saves_and_redirects_to_its_list_executes_once() {
         exchange.respond(302, &[("Location", "/orders/")], b"");
     }));
     let proxy = Proxy::builder(&upstream).start();
+
     for status in ["executed", "replayed", "replayed"] {
         let response = proxy.send(&Req::post("/orders").auth("a").key("k"));
         assert_eq!(
@@ -109,6 +112,7 @@ fn probe_serves_a_retry_with_the_other_spelling() {
          probe.path = '/shops/{shop}/payments/{key}'";
     let proxy = Proxy::builder(&upstream).route(route).start();
     let request = |path| Req::post(path).auth("a").key("k");
+
     proxy
         .send(&request("/shops/7"))
         .assert_problem(502, "outcome-unknown", "unknown");

@@ -10,6 +10,7 @@ use crate::support::{
 fn unlisted_methods_are_forwarded_with_their_key() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
+
     for method in [
         "GET", "HEAD", "OPTIONS", "PUT", "DELETE", "QUERY", "PROPFIND",
     ] {
@@ -64,11 +65,13 @@ fn mode_off_leaves_headers_unchanged() {
         exchange.respond(201, &headers, b"x");
     }));
     let proxy = Proxy::builder(&upstream).defaults("mode = \"off\"").start();
+
     for _ in 0..2 {
         let response = proxy.send(&Req::pay("k1"));
         assert_eq!(response.headers("idempotency-status"), ["mine"]);
         assert_eq!(response.headers("idempotent-replayed"), ["true"]);
     }
+
     proxy.send(&Req::pay("\u{e9}")).assert_marked(201, "mine");
     assert_eq!(upstream.executions("k1"), 2);
 }
@@ -79,6 +82,7 @@ fn grpc_is_forwarded_unless_a_key_is_required() {
     let proxy = Proxy::builder(&upstream)
         .route("name = \"pay\"\npath = \"/required\"\nkey = { required = true }")
         .start();
+
     for content_type in [
         "application/grpc",
         "application/grpc+proto",
@@ -94,6 +98,7 @@ fn grpc_is_forwarded_unless_a_key_is_required() {
         };
         proxy.send(&request("/svc/Method")).assert_unmarked(201);
         proxy.send(&request("/svc/Method")).assert_unmarked(201);
+
         let rejected = proxy.send(&request("/required"));
         assert_eq!(
             (rejected.status, rejected.problem_type().as_str()),

@@ -73,20 +73,24 @@ fn wait_for_requests(proxy: &Proxy, route: &str, outcome: &str, count: u32) {
 fn only_the_selected_operation_is_stamped() {
     let upstream = Upstream::payments();
     let proxy = pay_route(&upstream, "stamp = 'json:/ref'\nkey.required = true").start();
+
     for status in ["executed", "replayed"] {
         proxy.send(&call(PAY).key("pay")).assert_marked(201, status);
         proxy
             .send(&call(OTHER).key("other").chunked())
             .assert_marked(201, status);
     }
+
     proxy
         .send(&call(PAY))
         .assert_problem(400, "key-missing", "not-executed");
     proxy.send(&call(OTHER)).assert_unmarked(201);
+
     // The routes share their keys, so another operation cannot reuse one.
     proxy
         .send(&call(OTHER).key("pay"))
         .assert_problem(422, "key-reused", "mismatch");
+
     let bodies: Vec<_> = upstream
         .requests()
         .into_iter()
@@ -113,6 +117,7 @@ fn routes_with_conditions_are_tried_first_among_equal_paths() {
     )
     .route("name = 'wide'\npath = '/{*rest}'\nwhen = ['query:wide']")
     .start();
+
     let at = |target: &str, body: &str| Req::post(target).auth("a").body(body);
     let cases = [
         (at("/api?a=1", r#"{"n": 1.5}"#), "both"),
@@ -130,11 +135,13 @@ fn routes_with_conditions_are_tried_first_among_equal_paths() {
         (at("/other?wide", "{}"), "wide"),
         (at("/other", "{"), "_defaults"),
     ];
+
     for (index, (request, route)) in cases.iter().enumerate() {
         let keyed = request.clone().key(&index.to_string());
         proxy.send(&keyed).assert_executed(201);
         proxy.send(&keyed).assert_replayed(201);
         proxy.send(request).assert_unmarked(201);
+
         let count = cases[..=index]
             .iter()
             .filter(|(_, other)| other == route)
@@ -179,15 +186,18 @@ fn unreadable_request_without_a_key_is_counted_apart_from_readable_ones() {
         ("pay", "'json:/op=pay'", ""),
     ];
     let proxy = with_routes(&upstream, &routes).start();
+
     for body in [PAY, OTHER, "{", r#"{"op": "list", "op": "pay"}"#] {
         proxy.send(&call(body)).assert_unmarked(201);
     }
+
     let scrape = Scrape::fetch(&proxy);
     assert_eq!(
         scrape.get("oncegate_undecided_requests_total{route=\"pay\"}"),
         2.0
     );
     assert_eq!(scrape.sum("oncegate_undecided_requests_total"), 2.0);
+
     let pay = report::route(&proxy, "pay");
     assert_eq!(pay["requests"]["without_key"], 3);
     assert_eq!(pay["notes"][0]["kind"], "undecided-requests");
@@ -196,6 +206,7 @@ fn unreadable_request_without_a_key_is_counted_apart_from_readable_ones() {
 #[test]
 fn unreadable_request_is_rejected_if_any_possible_route_would_protect_it() {
     let upstream = Upstream::payments();
+
     for (lines, defaults, has_key) in [
         ("mode = 'enforce'", "mode = 'off'", true),
         ("mode = 'off'", "mode = 'enforce'", true),
@@ -257,6 +268,7 @@ fn route_with_a_false_condition_does_not_count() {
         ("list", "'json:/op=list'", ""),
     ];
     let proxy = with_routes(&upstream, &routes).start();
+
     proxy
         .send(&Req::post("/api?v=1").body("{"))
         .assert_unmarked(201);
@@ -283,6 +295,7 @@ fn selected_route_applies_its_own_body_limit() {
     ];
     let proxy = with_routes(&upstream, &routes).start();
     let padded = |body: &str| call(format!("{body}{}", " ".repeat(100_000)));
+
     proxy
         .send(&padded(PAY).key("k"))
         .assert_problem(413, "request-too-large", "not-executed");
@@ -303,10 +316,12 @@ fn upload_is_streamed_on_other_paths_and_beyond_the_limit() {
             exchange.respond(201, &[], &body);
         }));
         let proxy = pay_route(&upstream, "max_request_body = '1KiB'").start();
+
         let head =
             format!("POST {target} HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n");
         let mut client = proxy.send_raw(format!("{head}{length:x}\r\n{sent}\r\n"));
         arrived.wait();
+
         client.send(b"3\r\nend\r\n0\r\n\r\n");
         assert_eq!(
             client.response().assert_unmarked(201).text(),
@@ -330,6 +345,7 @@ fn truncated_upload_is_not_forwarded() {
 fn header_in_when_must_not_change_or_be_hidden() {
     let upstream = Upstream::payments();
     let proxy = with_routes(&upstream, &[("action", "'header:X-Op'", "")]).start();
+
     let request = call("{}").key("k");
     proxy
         .send(&request.clone().header("X-Op", "pay"))
@@ -387,6 +403,7 @@ fn header_that_the_upstream_would_read_differently_does_not_bypass_a_required_ke
 #[test]
 fn array_does_not_bypass_a_route_that_requires_a_key_or_reads_it_from_the_body() {
     let upstream = Upstream::payments();
+
     for lines in [
         "key.required = true",
         "key.sources = ['json:/id']",
@@ -567,9 +584,11 @@ fn encoded_slash_and_method_override_do_not_bypass_a_required_key() {
     let route = "name = 'pay'\npath = '/a/{id}'\nmethods = ['PATCH']\nwhen = ['json:/op=pay']\n\
          key.required = true";
     let proxy = Proxy::builder(&upstream).route(route).start();
+
     proxy
         .send(&Req::new("PATCH", "/a/1%2F2").body(PAY))
         .assert_problem(400, "key-missing", "not-executed");
+
     let overridden = Req::post("/a/1")
         .header("X-HTTP-Method-Override", "PATCH")
         .body(PAY);
@@ -589,10 +608,12 @@ fn shadow_route_forwards_everything_and_predicts_for_its_operation() {
         let proxy = pay_route(&upstream, "mode = 'shadow'\nstamp = 'json:/ref'")
             .defaults(defaults)
             .start();
+
         proxy.send(&call(PAY).key("k")).assert_unmarked(201);
         proxy.wait_until("a first request", || {
             shadow_stats(&proxy)["would_execute"] == 1
         });
+
         proxy
             .send(&call(PAY).key("k").chunked())
             .assert_unmarked(201);
@@ -604,6 +625,7 @@ fn shadow_route_forwards_everything_and_predicts_for_its_operation() {
             ),
             (2, PAY.as_bytes())
         );
+
         assert_eq!(proxy.send(&call("{").key("bad")).status, unreadable_status);
         if unreadable_status == 201 {
             proxy.wait_until("a rejection", || {
@@ -618,17 +640,21 @@ fn conditions_are_part_of_the_id_settings() {
     let upstream = Upstream::payments();
     let pay = ("pay", "'json:/op=pay'", "key.sources = ['json:/id']");
     let proxy = with_routes(&upstream, &[pay]).start();
+
     proxy
         .send(&call(r#"{"op": "pay", "id": 1}"#))
         .assert_executed(201);
+
     let error = proxy
         .reload(&with_routes(&upstream, &[("pay", "'json:/op=Pay'", pay.2)]))
         .unwrap_err();
     assert!(error.contains("`when` changes"), "{error}");
+
     let error = proxy
         .reload(&with_routes(&upstream, &[("v2", "'query:v=2'", ""), pay]))
         .unwrap_err();
     assert!(error.contains("when query:v=2"), "{error}");
+
     // Neither of these routes can take a request from `pay`.
     proxy
         .reload(&with_routes(
@@ -644,6 +670,7 @@ fn conditions_are_part_of_the_id_settings() {
 #[test]
 fn check_refuses_unsafe_conditions_and_finds_hidden_routes() {
     let upstream = Upstream::payments();
+
     for (when, lines, message) in [
         (
             "'json:/a/b'",
@@ -672,6 +699,7 @@ fn check_refuses_unsafe_conditions_and_finds_hidden_routes() {
         let (code, output) = cli(&with_routes(&upstream, &[("r", when, lines)]), &["check"]);
         assert!(code == 78 && output.contains(message), "{when}\n{output}");
     }
+
     assert_eq!(
         cli(
             &Proxy::builder(&upstream).defaults("when = ['query:a']"),
@@ -680,6 +708,7 @@ fn check_refuses_unsafe_conditions_and_finds_hidden_routes() {
         .0,
         78
     );
+
     let ignoring = (
         "rest",
         "",
@@ -693,6 +722,7 @@ fn check_refuses_unsafe_conditions_and_finds_hidden_routes() {
         code == 0 && output.contains("route `rest` ignores `json:/meta/retry`"),
         "{output}"
     );
+
     for (first, second, is_hidden) in [
         ("'query:a=1'", "'query:a=1', 'query:b'", true),
         ("'query:a'", "'query:a=1'", true),
@@ -717,6 +747,7 @@ fn check_refuses_unsafe_conditions_and_finds_hidden_routes() {
 fn explain_names_the_condition_that_failed() {
     let upstream = Upstream::payments();
     let config = pay_route(&upstream, "");
+
     for (body, expected) in [
         (
             PAY,
@@ -748,6 +779,7 @@ fn openapi_does_not_require_a_key_that_only_some_operations_need() {
     let upstream = Upstream::payments();
     let config =
         pay_route(&upstream, "mode = 'enforce'\nkey.required = true").defaults("mode = 'off'");
+
     let document = json!({"openapi": "3.0.3", "paths": {"/api": {"post": {"responses": {}}}}});
     fs::write(config.dir().join("api.json"), document.to_string()).unwrap();
     let (code, output) = cli(&config, &["openapi", "api.json"]);

@@ -44,17 +44,20 @@ fn call(body: impl Into<Vec<u8>>) -> Req {
 fn retry_may_differ_only_in_the_ignored_nodes() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).route(TRANSFER).start();
+
     proxy.send(&call(transfer("1", "5"))).assert_executed(201);
     assert_eq!(
         upstream.last_request().body.bytes,
         transfer("1", "5").as_bytes()
     );
+
     proxy.send(&call(transfer("22", "5"))).assert_replayed(201);
     for amount in ["6", " 5", "&#53;"] {
         proxy
             .send(&call(transfer("1", amount)))
             .assert_problem(422, "key-reused", "mismatch");
     }
+
     proxy
         .send(&call(
             transfer("1", "5").replace("<Nonce>", "<Nonce/><Nonce>"),
@@ -71,6 +74,7 @@ fn key_that_cannot_be_read_is_rejected() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).route(TRANSFER).start();
     let valid = transfer("1", "5");
+
     for (body, problem) in [
         (envelope("1", "<Transfer/>"), "key-missing"),
         (
@@ -192,8 +196,10 @@ fn request_hash_needs_a_body_that_can_be_normalized() {
         .route(&format!("{route}key.window = '1h'"))
         .start();
     let valid = transfer("1", "5");
+
     proxy.send(&call(valid.clone())).assert_executed(201);
     proxy.send(&call(transfer("2", "5"))).assert_replayed(201);
+
     for request in [
         call(&valid[1..]),
         call(format!("<!DOCTYPE x []>{valid}")),
@@ -226,6 +232,7 @@ fn latin_1_value_serves_as_placeholder_and_reference() {
     let proxy = Proxy::builder(&upstream)
         .route(&format!("{TRANSFER}{lines}"))
         .start();
+
     let latin_1 = |nonce: &str| {
         let text = format!(
             "<?xml version='1.0' encoding='ISO-8859-1'?>{}",
@@ -237,6 +244,7 @@ fn latin_1_value_serves_as_placeholder_and_reference() {
                 .collect::<Vec<_>>(),
         )
     };
+
     let lost = proxy.send(&latin_1("é"));
     let record_id = lost
         .assert_problem(502, "outcome-unknown", "unknown")
@@ -246,6 +254,7 @@ fn latin_1_value_serves_as_placeholder_and_reference() {
         .to_owned();
     let record = keys(&proxy, &["show", &record_id]);
     assert!(record.stdout.contains("5£"), "{}", record.stdout);
+
     assert_eq!(
         proxy.send(&latin_1("2")).assert_replayed(200).text(),
         "<Done/>"
@@ -265,6 +274,7 @@ fn forward_auth_reads_the_caller_from_xml() {
     let lines = "scope = ['forward-auth']\nforward_auth = { request = 'GET /me', identity = \
          'xml:/user/@id' }";
     let proxy = Proxy::builder(&upstream).defaults(lines).start();
+
     proxy
         .send(&Req::post("/pay").auth("old").key("k"))
         .assert_executed(201);
@@ -277,6 +287,7 @@ fn forward_auth_reads_the_caller_from_xml() {
 #[test]
 fn invalid_use_of_xml_is_refused() {
     let upstream = Upstream::payments();
+
     let probe = "unknown = 'probe'\nprobe.path = '/p/{key}'\nprobe.match = { '/k' = '{key}' }";
     for (lines, message) in [
         ("stamp = 'xml:/a/b'", "expected `json:/POINTER`"),

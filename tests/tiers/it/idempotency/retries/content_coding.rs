@@ -93,6 +93,7 @@ fn accept_encoding_selects_the_body_and_its_headers() {
             (Some("W/\"1\""), false)
         );
     }
+
     for accepted in ["gzip", "br, GZip;q=0.001", "x-gzip", "*", "*;q=0, gzip"] {
         let response = retry(accepted);
         assert!(response.body == gzip, "{accepted}");
@@ -112,6 +113,7 @@ fn body_that_cannot_or_must_not_be_decoded_is_replayed_as_stored() {
         let bytes = fixture(file);
         bytes[..bytes.len() / 2].to_vec()
     };
+
     for (coding, cache_control, body) in [
         ("gzip", "private", truncated("payments.gz")),
         ("deflate", "private", truncated("payments.zlib")),
@@ -151,9 +153,11 @@ fn decoded_replay_keeps_trailers_except_digests() {
     }));
     let proxy = Proxy::builder(&upstream).start();
     let request = Req::pay("k").header("TE", "trailers");
+
     proxy
         .send(&request.clone().header("Accept-Encoding", "gzip"))
         .assert_executed(201);
+
     let response = proxy.send(&request);
     assert!(response.assert_replayed(201).body == plain());
     assert_eq!(
@@ -174,6 +178,7 @@ fn identical_retry_gets_identical_bytes_if_the_upstream_ignores_accept_encoding(
         );
     }));
     let proxy = Proxy::builder(&upstream).start();
+
     for request in [
         Req::pay("absent"),
         Req::pay("other").header("Accept-Encoding", "br"),

@@ -20,6 +20,7 @@ fn content_length_has_same_position_in_replay() {
             exchange.send(format!("HTTP/1.1 200 OK\r\n{headers}\r\n\r\nok").as_bytes());
         }));
         let proxy = Proxy::builder(&upstream).start();
+
         let responses = [proxy.send(&Req::pay("k1")), proxy.send(&Req::pay("k1"))];
         let orders = responses.map(|response| {
             let generated = ["date", "idempotency-status", "idempotent-replayed"];
@@ -51,7 +52,9 @@ fn keep_headers_and_drop_headers_override_defaults() {
              [\"Server\", \"etag\"] }",
         )
         .start();
+
     proxy.send(&Req::pay("k1")).assert_executed(201);
+
     let replay = proxy.send(&Req::pay("k1"));
     assert_eq!(
         replay.headers("set-cookie"),
@@ -87,6 +90,7 @@ fn key_executes_again_after_retention() {
         .defaults("lease = \"1s\"")
         .defaults("retention = \"3s\"")
         .start();
+
     let started = Instant::now();
     let mut response = proxy.send(&Req::pay("k1"));
     response.assert_executed(201);
@@ -111,10 +115,12 @@ fn close_delimited_response_is_replayed_with_content_length() {
         exchange.close();
     }));
     let proxy = Proxy::builder(&upstream).start();
+
     assert_eq!(
         proxy.send(&Req::pay("k1")).assert_executed(200).text(),
         "until the end"
     );
+
     let mut client = proxy.connect();
     let replay = client.expect_usable(&Req::pay("k1"));
     replay.assert_replayed(200);
@@ -145,6 +151,7 @@ fn replay_of_a_head_request_keeps_its_content_length() {
     let proxy = Proxy::builder(&upstream)
         .route("name = 'head'\npath = '/report'\nmethods = ['HEAD']")
         .start();
+
     for status in ["executed", "replayed"] {
         let response = Req::new("HEAD", "/report")
             .auth("a")

@@ -16,6 +16,7 @@ fn wait_timeout_returns_in_progress() {
     let proxy = with_wait(Proxy::builder(&upstream))
         .defaults("wait_timeout = \"200ms\"")
         .start();
+
     let mut first = Req::pay("k1").begin(proxy.address());
     upstream.wait_requests(1);
     let started = Instant::now();
@@ -23,6 +24,7 @@ fn wait_timeout_returns_in_progress() {
         .send(&Req::pay("k1"))
         .assert_problem(409, "in-progress", "in-progress");
     assert!(started.elapsed() >= Duration::from_millis(200));
+
     latch.open();
     first.response().assert_executed(201);
 }
@@ -98,6 +100,7 @@ fn disconnected_waiter_frees_its_slot() {
     let proxy = with_wait(Proxy::builder(&upstream))
         .set("limits", "waiters_per_key = 1")
         .start();
+
     let mut first = Req::pay("k1").begin(proxy.address());
     upstream.wait_requests(1);
     let disconnecting = Req::pay("k1").begin(proxy.address());
@@ -105,6 +108,7 @@ fn disconnected_waiter_frees_its_slot() {
     proxy
         .send(&Req::pay("k1"))
         .assert_problem(409, "in-progress", "in-progress");
+
     disconnecting.reset();
     proxy.wait_for_waiters(0);
     let mut waiter = Req::pay("k1").begin(proxy.address());
@@ -121,6 +125,7 @@ fn fifty_concurrent_duplicates_receive_the_same_response() {
     let proxy = with_wait(Proxy::builder(&upstream))
         .set("limits", "waiters_per_key = 64")
         .start();
+
     let responses = parallel(50, |_| proxy.send(&Req::pay("k1")));
     let executed = responses
         .iter()
