@@ -168,7 +168,10 @@ pub(super) struct Sampler<F>(pub(super) F);
 impl<F: Fn() -> Vec<Sample> + Send + Sync + 'static> Collector for Sampler<F> {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let Self(take_samples) = self;
-        let samples = take_samples();
+
+        // The format requires the samples of one family to be adjacent.
+        let mut samples = take_samples();
+        samples.sort_by_key(|sample| sample.name);
 
         for family in samples.chunk_by(|one, other| one.name == other.name) {
             let first = &family[0];
