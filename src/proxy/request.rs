@@ -7,11 +7,14 @@ pub(super) mod validate;
 use std::{
     mem,
     net::IpAddr,
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
-use http::{HeaderMap, HeaderName, Request, Uri, Version, header, request::Parts};
+use http::{HeaderMap, HeaderName, Request, StatusCode, Uri, Version, header, request::Parts};
 use http_body_util::BodyExt;
 use oncegate_core::{
     idempotency::{
@@ -57,6 +60,8 @@ pub(super) struct InboundHead {
     /// The request's route, if it has `key.forward = false` and so removes the idempotency key's
     /// headers from the outbound head. It is set after routing, when `self` is already in an `Arc`.
     key_removing_route: OnceLock<Arc<Route>>,
+    /// Whether the upstream has accepted a `forward-auth` lookup that was sent for this request.
+    has_accepted_lookup: AtomicBool,
 }
 
 impl RequestContext {
@@ -86,6 +91,7 @@ impl RequestContext {
             peer: client.peer(),
             is_encrypted: client.is_encrypted(),
             key_removing_route: OnceLock::new(),
+            has_accepted_lookup: AtomicBool::new(false),
         });
 
         Self {
@@ -156,6 +162,16 @@ impl RequestContext {
 }
 
 impl InboundHead {
+    pub(super) fn record_accepted_lookup(&self) {
+        self.has_accepted_lookup.store(true, Relaxed);
+    }
+
+    /// Returns whether the upstream's `status` refuses a caller whom it has just accepted in the
+    /// lookup. Laravel answers 419 if a session or its CSRF token has expired.
+    pub(super) fn is_refused_after_lookup(&self, status: StatusCode) -> bool {
+        self.has_accepted_lookup.load(Relaxed) && matches!(status.as_u16(), 401 | 403 | 419 | 429)
+    }
+
     pub(super) fn outbound_head(
         &self,
         proxy: &Proxy,

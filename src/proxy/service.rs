@@ -207,11 +207,20 @@ pub(crate) async fn respond(
         Err(error) => Box::pin(error.into_reply(&context, &route, &mut upload, access)).await,
     };
 
+    let status = reply.response.status();
+    let was_forwarded = matches!(
+        reply.outcome,
+        RequestOutcome::Executed | RequestOutcome::Bypassed
+    );
+    if was_forwarded && context.inbound.is_refused_after_lookup(status) {
+        access.cause = Some(cause::USED_UP_BY_LOOKUP);
+    }
+
     access.outcome = reply.outcome;
     if needs_idempotency_status {
         add_idempotency_status(&mut reply, &context.inbound.parts, access);
     }
-    access.count_answer(&context.config, &route, reply.response.status());
+    access.count_answer(&context.config, &route, status);
     reply.response
 }
 

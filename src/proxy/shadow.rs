@@ -130,6 +130,10 @@ pub(super) async fn forward(
         ForwardOutcome::Responded => Some(response.status()),
         ForwardOutcome::NotSent | ForwardOutcome::Lost => None,
     };
+    if status.is_some_and(|status| inbound.is_refused_after_lookup(status)) {
+        access.cause = Some(cause::USED_UP_BY_LOOKUP);
+    }
+
     let disposition = predict_disposition(&route, &inbound, &response, outcome);
     let fields = status.map(|_| ResponseFields {
         headers: response.headers(),

@@ -121,6 +121,8 @@ pub(super) async fn look_up(
         }
     };
 
+    context.inbound.record_accepted_lookup();
+
     // An ID that was obtained without credentials, such as "guest", does not distinguish callers.
     // It is therefore neither used nor cached.
     if caller::credential_headers(&route.policy, &context.inbound.parts.headers).is_empty() {

@@ -18,6 +18,8 @@ use crate::{
 };
 
 pub(crate) const RESPONSE_TIMEOUT: &str = "no response within `response_timeout`";
+pub(crate) const USED_UP_BY_LOOKUP: &str =
+    "the forward-auth lookup may have used up a rate limit, a token or a session";
 pub(crate) const UPLOAD_STALLED: &str = "the client's upload stalled";
 const UNREAD_KEY: &str = "the key is in a header that `key.sources` does not list";
 
