@@ -407,10 +407,20 @@ impl Proxy {
 
         let now = timestamp::now();
         for route in config.routes.all() {
-            let help = "1 if the route has the report's problem requests-failing, otherwise 0";
-            let is_failing = config.recent_answers(route).failing(now).is_some();
-            let gauge = Sample::gauge("oncegate_requests_failing", help, f64::from(is_failing));
-            samples.push(gauge.with_label("route", &route.name.0));
+            let answers = config.recent_answers(route);
+            let of_route = [
+                Sample::gauge(
+                    "oncegate_requests_failing",
+                    "1 if the route has the report's problem requests-failing, otherwise 0",
+                    f64::from(answers.failing(now).is_some()),
+                ),
+                Sample::counter(
+                    "oncegate_failed_requests",
+                    "Requests that got a 5xx from oncegate, as counted for requests-failing",
+                    answers.total_failures() as f64,
+                ),
+            ];
+            samples.extend(of_route.map(|sample| sample.with_label("route", &route.name.0)));
         }
 
         samples.extend(config.tracer.samples());

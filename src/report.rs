@@ -28,6 +28,7 @@ pub(crate) struct Report {
     /// When the report was made, in RFC 3339 format.
     #[schemars(extend("format" = "date-time"))]
     pub(crate) now: String,
+    pub(crate) summary: Summary,
     /// The store's random ID, once it has one.
     pub(crate) store_id: Option<String>,
     /// The number of unknown outcomes in the store, including those of other instances.
@@ -48,11 +49,64 @@ impl Report {
     }
 }
 
+/// The recent answers of all routes, grouped and worded for people. The wording may change.
+#[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
+pub(crate) struct Summary {
+    pub(crate) headline: String,
+    /// The kinds of answers that have occurred, in the order in which a chart stacks them.
+    pub(crate) chart: Vec<Series>,
+    /// The protected requests that got neither a 2xx nor a form redirect.
+    pub(crate) others: Vec<SummaryRow>,
+    /// The requests that had a key, and were not protected.
+    pub(crate) unprotected: Vec<SummaryRow>,
+    /// One for each shadow route that has had a request to evaluate.
+    pub(crate) predictions: Vec<Prediction>,
+}
+
+/// What a client got. The first three are a 2xx or a form redirect.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum AnswerClass {
+    Executed,
+    Replayed,
+    Unprotected,
+    Other,
+    ServerError,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub(crate) struct Series {
+    pub(crate) class: AnswerClass,
+    /// The count of each minute. The last one is the current minute.
+    pub(crate) by_minute: [u64; RECENT_MINUTES],
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub(crate) struct SummaryRow {
+    pub(crate) count: u64,
+    pub(crate) route: String,
+    pub(crate) class: AnswerClass,
+    pub(crate) text: String,
+    /// The time since the latest of them ended, such as `6 min`.
+    pub(crate) age: String,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub(crate) struct Prediction {
+    pub(crate) route: String,
+    /// What enforcing would have done, such as `would have refused 0 of 2 since the start`.
+    pub(crate) text: String,
+}
+
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub(crate) struct RouteReport {
     pub(crate) name: String,
     #[schemars(extend("enum" = ["enforce", "shadow", "off"]))]
     pub(crate) mode: String,
+    /// Whether people are shown the route. One that is off needs a problem or a note for that.
+    pub(crate) listed: bool,
     /// What requests with a key have got in the last 15 minutes, with the largest group first.
     pub(crate) recent: Vec<AnswerGroup>,
     /// Set in enforce mode.

@@ -54,7 +54,7 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
 }
 
 fn render(report: &Report) -> String {
-    let mut text = recent::render(report);
+    let mut text = recent::render(&report.summary);
 
     if report.problem_count() > 0 {
         text += &format!("\n{}\n", problems_text(report));
@@ -69,13 +69,14 @@ fn render(report: &Report) -> String {
         text += &format!("\n{unknown} to resolve\n");
     }
 
-    text += &format!("\nThis instance, since {}\n", report.since);
+    text += &format!("\nSince the start at {}", report.since);
     if let Some(id) = &report.store_id {
-        text += &format!("Store ID: {}\n", id.escape_debug());
+        text += &format!(" (store ID {})", id.escape_debug());
     }
+    text += ":\n";
     text += &findings_text("note", &report.notes);
 
-    for route in &report.routes {
+    for route in report.routes.iter().filter(|route| route.listed) {
         text += &route_text(route);
     }
     if !report.unmatched.is_empty() {
@@ -102,7 +103,7 @@ fn unmatched_text(counts: &BTreeMap<String, u64>) -> String {
 }
 
 fn route_text(route: &RouteReport) -> String {
-    let mut text = format!("\n{} ({})\n", route.name.escape_debug(), route.mode);
+    let mut text = format!("{} ({})\n", route.name.escape_debug(), route.mode);
 
     if let Some(counts) = &route.requests {
         text += &counts_text(counts);
@@ -125,15 +126,24 @@ fn route_text(route: &RouteReport) -> String {
 }
 
 fn counts_text(counts: &Requests) -> String {
-    let mut text = format!(
-        "  executed: {}, replayed: {}, released: {}, unknown: {}, without a key: {}\n",
-        counts.executed, counts.replayed, counts.released, counts.unknown, counts.without_key
-    );
-    if counts.server_errors > 0 {
-        text += &format!("  stored server errors: {}\n", counts.server_errors);
-    }
-    if counts.cancelled > 0 {
-        text += &format!("  cancelled: {}\n", counts.cancelled);
+    let totals = [
+        ("executed", counts.executed),
+        ("stored server errors", counts.server_errors),
+        ("replayed", counts.replayed),
+        ("released", counts.released),
+        ("unknown", counts.unknown),
+        ("cancelled", counts.cancelled),
+        ("without a key", counts.without_key),
+    ];
+    let nonzero: Vec<_> = totals
+        .iter()
+        .filter(|(_label, count)| *count > 0)
+        .map(|(label, count)| format!("{label}: {count}"))
+        .collect();
+
+    let mut text = String::new();
+    if !nonzero.is_empty() {
+        text += &format!("  {}\n", nonzero.join(", "));
     }
     for (problem_type, count) in &counts.rejected {
         text += &format!("  rejected with {problem_type}: {count}\n");
@@ -221,15 +231,15 @@ fn reason_hint(reason: &str) -> &'static str {
     }
 }
 
-/// Returns whether the duplicate got a 2xx while the original had succeeded, was running, or had an
-/// unknown outcome. `pair` is the original's outcome and the duplicate's status, such as
-/// `running -> 201`.
+/// Returns whether the duplicate got a 2xx or a form redirect while the original had got one too,
+/// was running, or had an unknown outcome. `pair` is the original's outcome and the duplicate's
+/// status, such as `running -> 201`.
 fn is_probable_double_execution(pair: &str) -> bool {
     let Some((original, duplicate)) = pair.split_once(" -> ") else {
         return false;
     };
 
-    let is_success = |status: &str| status.starts_with('2');
+    let is_success = |status: &str| status.starts_with('2') || matches!(status, "302" | "303");
     let original_may_have_run = is_success(original) || matches!(original, "running" | "unknown");
     original_may_have_run && is_success(duplicate)
 }

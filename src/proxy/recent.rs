@@ -23,7 +23,7 @@ const _: () = assert!(FAILING_MINUTES <= RECENT_MINUTES);
 /// Fewer failures are no problem, so that a single timeout on a quiet route is none.
 const MIN_FAILURES: u64 = 5;
 
-/// With more 2xx answers than this for each failure, the failures are less than a fifth.
+/// With more successes than this for each failure, the failures are less than a fifth.
 const MAX_SUCCESSES_PER_FAILURE: u64 = 4;
 
 /// Returns whether a request has a key, may have one in a body that has not been parsed, or is
@@ -36,6 +36,18 @@ pub(super) fn is_counted(admission: &Admission, settings: &Settings, headers: &H
         | Admission::Shadow(Ok(_) | Err(Rejection::KeyInvalid(_))) => true,
         Admission::Passthrough(_) | Admission::Shadow(Err(_)) => settings.has_key_header(headers),
     }
+}
+
+/// Returns whether an answer is the redirect with which an application usually confirms a form. One
+/// that has released its key or left the outcome unknown is not.
+pub(super) fn is_form_redirect(status: Option<u16>, outcome: Option<&str>) -> bool {
+    matches!(status, Some(302 | 303))
+        && matches!(outcome, Some("executed" | "replayed" | "unprotected"))
+}
+
+/// Returns whether the recent answers reach back to `time`.
+pub(super) fn covers(time: WallMillis, now: WallMillis) -> bool {
+    minute_of(now) < minute_of(time) + RECENT_MINUTES as u64
 }
 
 /// The fields of an access line that say what the client got.
@@ -55,6 +67,7 @@ pub(super) struct Answer {
 impl Answer {
     fn is_success(&self) -> bool {
         self.status.is_some_and(|status| status.is_success())
+            || is_form_redirect(self.status.map(u16::from), self.outcome)
     }
 
     /// Returns whether this is a 5xx of oncegate's own that an operator has to look into.
@@ -103,6 +116,7 @@ struct Table {
     groups: BTreeMap<Answer, Group>,
     successes: MinuteCounts,
     failures: MinuteCounts,
+    total_failures: u64,
 }
 
 #[derive(Debug)]
@@ -127,7 +141,13 @@ impl RecentAnswers {
             table.successes.add(now);
         } else if answer.is_failure(outcome) {
             table.failures.add(now);
+            table.total_failures += 1;
         }
+    }
+
+    /// Returns how many answers have ever counted towards `requests-failing`.
+    pub(super) fn total_failures(&self) -> u64 {
+        self.0.lock().total_failures
     }
 
     /// Returns the answers of the last 15 minutes, with the largest group first.
@@ -157,7 +177,7 @@ impl RecentAnswers {
     }
 
     /// Returns the problem `requests-failing`, if the route has it. Other answers than failures and
-    /// 2xx are ignored, so that a flood of refused requests can neither raise nor hide it.
+    /// successes are ignored, so that a flood of refused requests can neither raise nor hide it.
     pub(super) fn failing(&self, now: WallMillis) -> Option<Finding> {
         let table = self.0.lock();
         let total = |counts: &MinuteCounts| counts.latest::<FAILING_MINUTES>(now).iter().sum();
@@ -169,7 +189,7 @@ impl RecentAnswers {
 
         let message = format!(
             "in the last {FAILING_MINUTES} minutes, oncegate itself answered {} with a 5xx, and \
-             {successes} got a 2xx",
+             {successes} got a 2xx or a form redirect",
             requests(failures)
         );
         let remedy = "the recent answers name the cause \

@@ -1,15 +1,16 @@
 //! Builds the report from the routes' settings, the observations and the verifications of probes.
 
 mod probe;
+mod summary;
 
 use std::sync::Arc;
 
 use oncegate_core::{
     idempotency::{
         WallMillis,
-        policy::{OnUnknown, risk::Risk},
+        policy::{Mode, OnUnknown, risk::Risk},
     },
-    routes::Route,
+    routes::{Reachability, Route, RouteTable},
 };
 
 use super::{ConfigSnapshot, Proxy};
@@ -24,17 +25,20 @@ impl Proxy {
     /// Returns the report, without the problems of the store, which the admin API adds.
     pub(crate) fn report(&self) -> Report {
         let config = self.config.load();
-        let routes = config.routes.routes.iter().chain([&config.routes.defaults]);
         let now = timestamp::now();
+
+        let routes = config.routes.routes.iter().chain([&config.routes.defaults]);
+        let routes: Vec<_> = routes
+            .map(|route| self.route_report(&config, route, now))
+            .collect();
 
         let mut report = Report {
             since: timestamp::rfc3339(self.metrics.started_at),
             now: timestamp::rfc3339(now),
             store_id: self.store.id(),
             notes: self.general_notes(&config),
-            routes: routes
-                .map(|route| self.route_report(&config, route, now))
-                .collect(),
+            summary: summary::summarize(&routes, self.metrics.started_at, now),
+            routes,
             ..Report::default()
         };
         self.observations.add_to(&mut report);
@@ -68,32 +72,37 @@ impl Proxy {
         route: &Arc<Route>,
         now: WallMillis,
     ) -> RouteReport {
-        let policy = &route.policy;
+        let mode = effective_mode(&config.routes, route);
         let answers = config.recent_answers(route);
 
         let mut report = RouteReport {
             name: route.name.to_string(),
-            mode: policy.mode.as_str().to_owned(),
+            mode: mode.as_str().to_owned(),
             recent: answers.groups(now),
             problems: Vec::from_iter(answers.failing(now)),
             ..RouteReport::default()
         };
 
-        for risk in Risk::of(policy) {
-            let note = Finding::new(risk.kind(), risk.to_string()).remedy(risk.remedy());
-            report.notes.push(note);
+        if mode != Mode::Off {
+            for risk in Risk::of(&route.policy) {
+                let note = Finding::new(risk.kind(), risk.to_string()).remedy(risk.remedy());
+                report.notes.push(note);
+            }
         }
 
         config
             .observations(route)
             .add_to(&mut report, route, config.route_metrics(route));
 
-        if route.is_enforcing() {
+        if mode != Mode::Off && route.is_enforcing() {
             self.add_lost_response(&mut report, route);
         } else {
             let message = "every retry is forwarded, and may execute again";
             report.lost_response = Finding::new("unprotected", message);
         }
+
+        let has_findings = !report.problems.is_empty() || !report.notes.is_empty();
+        report.listed = mode != Mode::Off || has_findings;
         report
     }
 
@@ -117,6 +126,18 @@ impl Proxy {
                 probe::lost_response(plan, &history, now)
             }
         };
+    }
+}
+
+/// Returns the route's mode, or `Off` for a `[defaults]` that is left with no request to protect.
+fn effective_mode(table: &RouteTable, route: &Route) -> Mode {
+    if route.template().is_some() {
+        return route.policy.mode;
+    }
+
+    match table.reachability(route) {
+        Reachability::Reachable => route.policy.mode,
+        Reachability::NoMethods | Reachability::HiddenBy(_) => Mode::Off,
     }
 }
 

@@ -16,6 +16,10 @@ function currentPage() {
 }
 
 function showPage() {
+  // The read-only role looks up orders, and cannot resolve unknown outcomes.
+  byId("records-link").hash = isReadOnly() ? "#all" : "#unknown";
+  if (isReadOnly() && !location.hash) history.replaceState(null, "", "#all");
+
   const page = currentPage();
 
   byId("sign-in").hidden = Boolean(page);

@@ -2,7 +2,7 @@
 
 import { request, storeRole } from "./api.js";
 import { byId, element, pluralize, relativeTime, routeLabel, svgElement, withCode } from "./dom.js";
-import { recentAnswers, timeline } from "./recent.js";
+import { recentAnswers } from "./recent.js";
 
 export const POLL_SECONDS = 5;
 
@@ -28,12 +28,12 @@ export async function refreshOverview() {
     showFindings(report);
     showUnknownCount(report.unknown_records);
     showInstance(overview);
-    showRoutes(report.routes, overview.configuration.routes);
+    showRoutes(report.routes.filter((route) => route.listed), overview.configuration.routes);
   } catch (error) {
     failure = `${error.message} The figures below are out of date.`;
     byId("recent").replaceChildren();
     byId("findings").replaceChildren();
-    showFigure("health", "Unreachable", "error");
+    showHealth("Unreachable", "error");
   }
 
   byId("overview-error").textContent = failure;
@@ -45,10 +45,10 @@ function showUnknownCount(count) {
   byId("unknown-badge").hidden = !count;
 }
 
-/** Sets the large text of a tile. `tone` is the CSS class that gives it a color. */
-function showFigure(id, text, tone) {
-  byId(id).textContent = text;
-  byId(id).className = `figure ${tone}`;
+/** `tone` is the CSS class that gives the text a color. */
+function showHealth(text, tone) {
+  byId("health").textContent = text;
+  byId("health").className = tone;
 }
 
 /** Shows the problems of the instance and of all routes, the unknown outcomes, and the notes. */
@@ -69,7 +69,7 @@ function showFindings(report) {
 }
 
 function showInstance({ ready, reasons, version, since, routes, configuration: { store } }) {
-  showFigure("health", ready ? "Ready" : "Not ready", ready ? "neutral" : "error");
+  showHealth(ready ? "Ready" : "Not ready", ready ? "neutral" : "error");
   const details = [...reasons, `oncegate ${version} at ${location.host}`];
   byId("health-detail").textContent = details.join(" · ");
 
@@ -78,7 +78,7 @@ function showInstance({ ready, reasons, version, since, routes, configuration: {
   byId("since").replaceChildren("on this instance, which started ", relativeTime(since));
 
   const replayed = Object.values(routes).reduce((sum, totals) => sum + totals.replayed, 0);
-  showFigure("replayed", replayed.toLocaleString(), "neutral");
+  byId("replayed").textContent = `${pluralize(replayed, "response")} replayed`;
 }
 
 function showRoutes(routes, configured) {
@@ -92,6 +92,8 @@ function showRoutes(routes, configured) {
 function routeCard(route, { methods, host, path }) {
   const tone = route.mode === "enforce" ? "primary" : "neutral";
   const badge = element("span", { class: `badge ${tone}` }, route.mode);
+  // A `[defaults]` that is off has no rule to show, and its methods may all belong to a catch-all route.
+  const rule = path || route.mode !== "off" ? `${methods.join(", ")} ${host ?? ""}${path ?? ""}` : "";
   const headers = route.key_like_headers.map((name) =>
     element("p", {}, "Requests without a key had the header ", element("code", {}, name), "."),
   );
@@ -100,10 +102,9 @@ function routeCard(route, { methods, host, path }) {
     "article",
     { class: "card stack" },
     element("h3", {}, `${routeLabel(route.name)} `, badge),
-    element("code", { class: "muted" }, `${methods.join(", ")} ${host ?? ""}${path ?? ""}`),
+    element("code", { class: "muted" }, rule),
     ...countsChart(counts(route).filter(({ count }) => count > 0)),
     ...headers,
-    ...timeline(route.recent),
     ...afterNoAnswer(route.lost_response),
     ...route.notes.map(note),
   );
@@ -125,7 +126,7 @@ function counts({ requests, shadow }) {
   if (requests) {
     return [
       row("Executed", "executed", requests.executed),
-      row("Server errors", "server_errors", requests.server_errors),
+      row("Server errors", "server-error", requests.server_errors),
       row("Replayed", "replayed", requests.replayed),
       row("Released", "released", requests.released),
       row("Unknown", "unknown", requests.unknown),

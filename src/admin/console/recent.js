@@ -1,131 +1,83 @@
-// Shows the report's recent answers. `src/cli/report/recent.rs` prints the same facts as text.
+// Shows the report's summary of the recent answers, which the server has grouped and worded.
 
-import { element, pluralize, relativeTime, routeLabel, svgElement, withCode } from "./dom.js";
+import { element, pluralize, routeLabel, svgElement, withCode } from "./dom.js";
 
-const MINUTES = 15;
-/** How much of its minute a bar of a timeline covers. */
+const MINUTE_MS = 60_000;
+/** How much of its minute a bar of the chart covers. */
 const BAR_WIDTH_RATIO = 0.8;
 
-/** The parts of a timeline's bars, from the bottom. Each is also the CSS class of its color. */
-const SERIES = ["executed", "replayed", "neutral", "warning", "error"];
-
-const sum = (numbers) => numbers.reduce((total, number) => total + number, 0);
-const totalOf = (rows) => sum(rows.map(({ count }) => count));
-const isSuccess = ({ status, client_closed }) => status >= 200 && status < 300 && !client_closed;
-
-function isProtected(route, { outcome }) {
-  if (outcome === "abandoned") return route.mode === "enforce";
-  return outcome !== null && outcome !== "unprotected";
-}
-
-/** Describes a group as, for example, "503 store-unavailable: the store is unreachable". */
-function describe(group) {
-  const { status, outcome, problem, cause } = group;
-  if (status === null) return "the client left before the answer";
-  // A 2xx is listed only because it was not protected, so only the cause matters.
-  if (cause && isSuccess(group)) return cause;
-
-  const text = `${status} ${problem ?? outcome}${cause ? `: ${cause}` : ""}`;
-  return group.client_closed ? `${text}, but the client had left` : text;
-}
+/** The legend of each class of answers, which is also the CSS class of its color. */
+const LEGEND = {
+  executed: "2xx or form redirect",
+  replayed: "Replayed",
+  unprotected: "Not protected",
+  other: "Refused or other",
+  "server-error": "Server error",
+};
 
 /** Returns the nodes that say what requests with a key have got on all routes. */
-export function recentAnswers({ routes, now }) {
-  const groups = routes.flatMap((route) =>
-    route.recent.map((group) => ({ ...group, route: route.name, isProtected: isProtected(route, group) })),
-  );
-  const unprotected = groups.filter((group) => !group.isProtected);
-  const others = groups.filter((group) => group.isProtected && !isSuccess(group));
-  const total = totalOf(groups) - totalOf(unprotected);
-
-  let fact = groups.length ? "no request was protected" : "no request had a key";
-  if (total) {
-    const successes = (total - totalOf(others)).toLocaleString();
-    fact = `${successes} of ${pluralize(total, "protected request")} got a 2xx`;
-  }
-
+export function recentAnswers({ summary, now }) {
   return [
-    element("h2", {}, `In the last ${MINUTES} minutes, ${fact}.`),
-    ...answerList("The others:", others, now),
-    ...answerList("Not protected, although they had a key:", unprotected, now),
-    ...routes.flatMap(refusals),
+    element("h2", {}, summary.headline),
+    ...chart(summary.chart, Date.parse(now)),
+    ...answerList("The others:", summary.others),
+    ...answerList("Not protected, although they had a key:", summary.unprotected),
+    ...summary.predictions.map(({ route, text }) => element("p", {}, `Enforcing ${routeLabel(route)} ${text}`)),
   ];
 }
 
-/** Lists `groups` with the largest first. Returns no nodes if there are none. */
-function answerList(title, groups, now) {
-  if (!groups.length) return [];
+/** Returns no nodes if there are no rows. */
+function answerList(title, rows) {
+  if (!rows.length) return [];
 
-  const rows = new Map();
-  for (const group of groups) {
-    const text = describe(group);
-    const key = JSON.stringify([group.route, text]);
-
-    const row = rows.get(key) ?? { ...group, text, count: 0 };
-    row.count += group.count;
-    if (group.last_at > row.last_at) row.last_at = group.last_at;
-    rows.set(key, row);
-  }
-
-  const largestFirst = [...rows.values()].sort((a, b) => b.count - a.count);
-  const items = largestFirst.map((row) =>
+  const items = rows.map((row) =>
     element(
       "li",
-      { class: seriesOf(row) },
+      { class: row.class },
       element("strong", {}, row.count.toLocaleString()),
       element("span", {}, routeLabel(row.route)),
       element("span", {}, ...withCode(row.text)),
-      element("span", { class: "muted" }, "last ", relativeTime(row.last_at, Date.parse(now))),
+      element("span", { class: "muted" }, `last ${row.age} ago`),
     ),
   );
   return [element("p", { class: "muted" }, title), element("ul", { class: "answers" }, ...items)];
 }
 
-/** Says what a shadow route would have refused. Returns no nodes if it has had no request. */
-function refusals({ name, shadow }) {
-  if (!shadow) return [];
+/** Draws one stacked bar per minute. Returns no nodes if there are no answers. */
+function chart(allSeries, now) {
+  if (!allSeries.length) return [];
 
-  const reasons = Object.entries(shadow.would_reject).sort(([, a], [, b]) => b - a);
-  const refused = sum(reasons.map(([, count]) => count));
-  const observed = refused + shadow.would_execute + shadow.would_replay + shadow.would_block;
-  if (!observed && !shadow.not_observed) return [];
-
-  const share = `${refused.toLocaleString()} of ${observed.toLocaleString()}`;
-  let text = `Enforcing ${routeLabel(name)} would have refused ${share} since the start`;
-  if (refused) text += `: ${reasons.map(([reason]) => reason).join(", ")}`;
-  if (shadow.not_observed) text += ` (${shadow.not_observed.toLocaleString()} more could not be evaluated)`;
-  return [element("p", {}, text)];
-}
-
-function seriesOf(group) {
-  if (group.status >= 500) return "error";
-  if (!isSuccess(group)) return "warning";
-  if (group.outcome === "unprotected") return "neutral";
-  return group.outcome === "replayed" ? "replayed" : "executed";
-}
-
-/** Draws one stacked bar per minute of a route's answers. Returns no nodes if there are none. */
-export function timeline(groups) {
-  if (!groups.length) return [];
-
+  const totals = allSeries[0].by_minute.map(() => 0);
   const bars = [];
-  let peak = 0;
-  for (let minute = 0; minute < MINUTES; minute += 1) {
-    let stacked = 0;
-    for (const series of SERIES) {
-      const inSeries = groups.filter((group) => seriesOf(group) === series);
-      const height = sum(inSeries.map((group) => group.by_minute[minute]));
+  for (const series of allSeries) {
+    for (const [minute, height] of series.by_minute.entries()) {
       if (!height) continue;
 
       // The y axis of SVG points down, so the bars have negative coordinates.
-      stacked += height;
-      bars.push(svgElement("rect", { class: series, x: minute, y: -stacked, width: BAR_WIDTH_RATIO, height }));
+      totals[minute] += height;
+      const position = { x: minute + (1 - BAR_WIDTH_RATIO) / 2, y: -totals[minute] };
+      bars.push(svgElement("rect", { class: series.class, ...position, width: BAR_WIDTH_RATIO, height }));
     }
-    peak = Math.max(peak, stacked);
   }
 
-  const viewBox = [0, -peak, MINUTES, peak].join(" ");
+  const peak = Math.max(...totals);
+  const viewBox = [0, -peak, totals.length, peak].join(" ");
   const attributes = { class: "timeline", viewBox, preserveAspectRatio: "none", "aria-hidden": true };
-  const caption = `Last ${MINUTES} minutes: up to ${pluralize(peak, "request")} a minute`;
-  return [element("div", {}, svgElement("svg", attributes, ...bars), element("small", { class: "muted" }, caption))];
+  const drawing = svgElement("svg", attributes, ...bars);
+  return [element("figure", {}, drawing, timeAxis(totals.length, now), legend(allSeries, peak))];
+}
+
+/** Labels each of the `minutes` that end with `now`, which is in Unix milliseconds. */
+function timeAxis(minutes, now) {
+  const labels = Array.from({ length: minutes }, (_, minute) => {
+    const time = new Date(now - (minutes - 1 - minute) * MINUTE_MS);
+    return element("span", {}, time.toISOString().replace(/.*T(.{5}).*/, "$1"));
+  });
+  return element("div", { class: "times", "aria-hidden": true }, ...labels);
+}
+
+function legend(allSeries, peak) {
+  const keys = allSeries.map((series) => element("span", { class: `key ${series.class}` }, LEGEND[series.class]));
+  const scale = element("span", {}, `Up to ${pluralize(peak, "request")} a minute. Times are in UTC.`);
+  return element("figcaption", {}, ...keys, scale);
 }

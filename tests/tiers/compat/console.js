@@ -282,7 +282,13 @@ const scenarios = {
     const page = await open(browser);
     await signIn(page, argument);
     await waitForText(page, "Read-only");
+    const allView = page.locator("#views [aria-current=true]", { hasText: "All" });
+    await allView.waitFor();
+
+    await goTo(page, "Overview");
     await page.reload();
+    await goTo(page, "Records");
+    await allView.waitFor();
 
     for (const [view, count] of [["Unknown", 1], ["Server errors", 1], ["All", 3]]) {
       await listView(page, view, count);
@@ -384,7 +390,7 @@ const scenarios = {
     assert.equal(await page.getByRole("navigation").count(), 0);
     await screenshot(page, "wrong-token");
     await signIn(page);
-    await waitForText(page, "In the last 15 minutes, no request had a key.");
+    await waitForText(page, "since it started: no request had a key.");
     await waitForFigure(page, "health", "Ready");
     assert.equal(await page.locator(".total").count(), 0);
     await screenshot(page, "idle");
@@ -566,18 +572,18 @@ const scenarios = {
     await page.locator("#findings a[href='#unknown']", { hasText: "1 unknown outcome to resolve" }).waitFor();
 
     // These requests ended before the page was opened.
-    await waitForText(page, "In the last 15 minutes, 0 of 3 protected requests got a 2xx.");
-    await page.locator(".timeline rect.error").first().waitFor();
+    await waitForText(page, "since it started: 0 of 3 protected requests got a 2xx.");
+    await page.locator(".timeline rect.server-error").first().waitFor();
 
     // `lost` was first used with another body.
     for (const key of [..."abcdefgh", ..."abc", "lost", "lost"]) await send("/pay", "a", key);
     await waitForText(page, "Executed8Server errors1Replayed3Unknown1Rejected: key-reused2Rejected: outcome-unknown1");
-    await waitForFigure(page, "replayed", "3");
+    await waitForFigure(page, "replayed", "3 responses replayed");
     await page.locator(".timeline rect.replayed").first().waitFor();
     assert.equal(await page.getByText("If the API does not answer").count(), 0);
     await waitForText(page, "Without a key1Requests without a key had the header x-idempotency-key");
     const titles = await page.locator("#overview-page h3").allTextContents();
-    assert.deepEqual(titles, ["create-payment enforce", "create-refund shadow", "All other requests enforce"]);
+    assert.deepEqual(titles, ["create-payment enforce", "create-refund shadow"]);
     await waitForText(page, /^Store: redis · 127\.0\.0\.1:\d+\/0 · namespace oncegate$/);
     assert.ok(!(await page.locator("body").textContent()).includes("_defaults"));
 
@@ -589,7 +595,7 @@ const scenarios = {
     await send("/refund", "a", "refund");
     await send("/refund", "a", "refund");
     await page.locator("#findings .error", { hasText: "Problem in create-refund: 1 request repeated" }).waitFor();
-    await waitForText(page, "In the last 15 minutes, 11 of 16 protected requests got a 2xx.");
+    await waitForText(page, /since it started: 11 of 16 protected requests got a 2xx, the last \d+ \w+ ago\.$/);
     await waitForText(page, "Enforcing create-refund would have refused 0 of 2 since the start");
     await waitForText(page, "2create-refundthe route is in shadow mode");
     assert.deepEqual(await page.locator(".answers :is(strong, span:nth-child(3))").allTextContents(), [
@@ -599,6 +605,13 @@ const scenarios = {
       ...["1", "502 unknown"],
       ...["2", "the route is in shadow mode"],
     ]);
+
+    const chart = page.locator("#recent h2 + figure");
+    const legend = ["2xx or form redirect", "Replayed", "Not protected", "Refused or other", "Server error"];
+    assert.deepEqual(await chart.locator(".key").allTextContents(), legend);
+    assert.match(await chart.locator(".times").textContent(), /^(\d\d:\d\d){15}$/);
+    const heights = await chart.locator("rect").evaluateAll((bars) => bars.map((bar) => bar.height.baseVal.value));
+    assert.equal(heights.reduce((sum, height) => sum + height), 18);
     await page.screenshot({ path: `${screenshotDir}/overview.png`, fullPage: true, caret: "initial" });
 
     await expectToFitPhone(page);
@@ -614,6 +627,11 @@ const scenarios = {
     await waitForText(page, "1 request may have executed again");
     await waitForText(page, "If the API does not answer: a retry is sent to the API again");
     await screenshot(page, "api-down");
+
+    assert.deepEqual(await page.locator("#routes h3").allTextContents(), ["All other requests enforce"]);
+    const fontSize = (selector) =>
+      page.evaluate((query) => parseFloat(getComputedStyle(document.querySelector(query)).fontSize), selector);
+    assert.ok((await fontSize("#health")) < (await fontSize("#recent h2")));
 
     await page.route(/\/report$/, (route) => route.abort());
     await waitForFigure(page, "health", "Unreachable");

@@ -366,6 +366,7 @@ fn overview_shows_traffic_and_shadow_findings() {
     let (upstream, redis) = (Upstream::payments(), RedisServer::start());
     let proxy = builder(&upstream, &redis)
         .route("name = \"create-refund\"\npath = \"/refund\"\nmode = \"shadow\"")
+        .route("name = 'everything-else'\npath = '/{*rest}'\nmode = 'off'")
         .start();
     upstream.set_script(Script::on_request(|exchange| {
         exchange.respond(500, &[], b"")

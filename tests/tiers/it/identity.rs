@@ -4,6 +4,7 @@ mod caller_headers;
 mod changing_credentials;
 mod client_cert;
 mod client_headers;
+mod consuming_lookup;
 mod digest_challenge;
 mod forged_subject;
 mod forward_auth;

@@ -6,6 +6,7 @@ use crate::support::{
     client::Req,
     proxy::{Proxy, run_cli_in},
     repo::code_blocks,
+    report::wait_for_recent,
     upstream::{Script, Upstream},
 };
 
@@ -34,6 +35,7 @@ fn start(file: &str) -> (Upstream, Proxy) {
     let api = Upstream::start(Script::on_request(|exchange| {
         match exchange.request.target.as_str() {
             "/me" => exchange.respond(200, &[], br#"{"id": 1}"#),
+            "/api/payments?card=declined" => exchange.respond(402, &[], b""),
             _ => exchange.pay(),
         }
     }));
@@ -62,6 +64,27 @@ fn check_has_no_warning_for_either_file_in_either_mode() {
             assert_eq!((check.code, check.stderr.as_str()), (0, ""), "{file}");
         }
     }
+}
+
+#[test]
+fn healthy_report_has_at_most_eight_lines() {
+    let (api, proxy) = start(&printed_file());
+    let pay = |path, key| proxy.send(&Req::post(path).auth("a").key(key));
+
+    pay("/api/payments", "paid").assert_executed(201);
+    pay("/api/payments?card=declined", "declined").assert_executed(402);
+    pay("/api/payments?card=declined", "declined").assert_replayed(402);
+    proxy.send(&Req::post("/login")).assert_unmarked(201);
+    let answers = ["1 201 executed", "1 402 executed", "1 402 replayed"];
+    wait_for_recent(&proxy, "create-payment", &answers);
+
+    // Only this test's store is in memory, and not the tutorial's.
+    let note = "  note: the `memory:` store loses all records when oncegate exits\n    \
+                correct this before you go live\n";
+    let text = proxy.report(&[]).stdout.replace(note, "");
+    assert!(text.lines().count() <= 8, "{text}");
+    assert!(text.contains("refused by the API (2 with 402)"), "{text}");
+    assert_eq!(api.executions_total(), 2);
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use regex::Regex;
 use serde_json::json;
 
 use crate::support::{
@@ -43,10 +44,14 @@ fn with_lookup(status: u16) -> Upstream {
     }))
 }
 
+/// Asserts how the report continues after its window. `…` stands for any age.
 #[track_caller]
 fn assert_starts_with(proxy: &Proxy, expected: &str) {
     let text = proxy.report(&[]).stdout;
-    assert!(text.starts_with(expected), "{text}");
+
+    let expected = format!("This instance, in the … since it started: {expected}");
+    let pattern = format!("^{}", regex::escape(&expected)).replace('…', r"\d+ (s|min)");
+    assert!(Regex::new(&pattern).unwrap().is_match(&text), "{text}");
 }
 
 /// Asserts that the report, `--check` and the gauge agree on whether `pay` is failing.
@@ -70,7 +75,7 @@ fn payments_that_hang_are_a_problem() {
     wait_for_recent(&proxy, "pay", &["5 504 in-progress outcome-unknown"]);
     assert_starts_with(
         &proxy,
-        "In the last 15 minutes, 0 of 5 protected requests got a 2xx. The others:\n     \
+        "0 of 5 protected requests got a 2xx. The others:\n     \
          5  pay  504 outcome-unknown: no response within `response_timeout`  last ",
     );
     assert_failing(&proxy, true);
@@ -93,11 +98,100 @@ fn stored_redirects_are_shown() {
     wait_for_recent(&proxy, "pay", &["6 201 executed", "2 301 executed"]);
     assert_starts_with(
         &proxy,
-        "In the last 15 minutes, 6 of 8 protected requests got a 2xx. The others:\n     \
+        "6 of 8 protected requests got a 2xx, the last … ago. The others:\n     \
          2  pay  301 executed  last ",
     );
     assert_failing(&proxy, false);
     assert_eq!(upstream.executions_total(), 6);
+}
+
+#[test]
+fn form_redirects_count_like_a_2xx() {
+    let upstream = Upstream::payments();
+    let proxy = builder(&upstream, "").start();
+
+    upstream.stop();
+    pay(&proxy, 0..5, 502);
+    upstream.restart();
+
+    for (numbers, status) in [(0..12, 302), (12..20, 303)] {
+        upstream.set_script(Script::on_request(move |exchange| {
+            exchange.execute();
+            exchange.respond(status, &[("Location", "/thanks")], b"");
+        }));
+        pay(&proxy, numbers, status);
+    }
+    let mut answers = vec![
+        "12 302 executed",
+        "8 303 executed",
+        "5 502 not-executed upstream-unreachable",
+    ];
+    wait_for_recent(&proxy, "pay", &answers);
+    assert_failing(&proxy, true);
+
+    // With this replay, the failures are less than a fifth.
+    pay(&proxy, 0..1, 302);
+    answers.push("1 302 replayed");
+    wait_for_recent(&proxy, "pay", &answers);
+    assert_failing(&proxy, false);
+
+    assert_starts_with(
+        &proxy,
+        "21 of 26 protected requests got a form redirect, the last … ago. The others:\n     \
+         5  pay  502 upstream-unreachable",
+    );
+    assert_eq!(
+        Scrape::fetch(&proxy).sum("oncegate_failed_requests_total"),
+        5.0
+    );
+    assert_eq!(upstream.executions_total(), 20);
+}
+
+#[test]
+fn repeated_form_in_shadow_mode_probably_executed_twice() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        exchange.execute();
+        exchange.respond(302, &[("Location", "/thanks")], b"");
+    }));
+    let proxy = builder(&upstream, "mode = 'shadow'").start();
+
+    send_and_count(&proxy, &payment(0));
+    send_and_count(&proxy, &payment(0));
+
+    let text = proxy.report(&[]).stdout;
+    assert!(
+        text.contains("302 -> 302   probably executed twice"),
+        "{text}"
+    );
+    assert_eq!(upstream.executions_total(), 2);
+}
+
+#[test]
+fn defaults_are_listed_unless_a_catch_all_takes_all_their_requests() {
+    let upstream = Upstream::payments();
+
+    for (limit, is_listed) in [
+        ("", false),
+        ("methods = ['POST']", true),
+        ("host = 'a.test'", true),
+    ] {
+        let rest = format!("name = 'rest'\npath = '/{{*rest}}'\nmode = 'off'\n{limit}");
+        let proxy = builder(&upstream, "")
+            .defaults("unknown = 'retry'")
+            .route(&rest)
+            .start();
+
+        let text = proxy.report(&[]).stdout;
+        assert_eq!(text.contains("_defaults"), is_listed, "{text}");
+        assert!(!text.contains("rest (off)"), "{text}");
+        assert_eq!(route(&proxy, "_defaults")["listed"], is_listed);
+
+        // No route lists this method, so the request still gets to the defaults.
+        proxy.send(&Req::new("PUT", "/pay").key("k"));
+        let text = proxy.report(&[]).stdout;
+        assert!(text.contains("was not protected: PUT"), "{text}");
+        assert_eq!(text.contains("_defaults (enforce)"), is_listed, "{text}");
+    }
 }
 
 #[test]
@@ -110,8 +204,8 @@ fn refused_lookups_are_shown() {
     wait_for_recent(&proxy, "pay", &["6 401 not-executed"]);
     assert_starts_with(
         &proxy,
-        "In the last 15 minutes, 0 of 6 protected requests got a 2xx. The others:\n     \
-         6  pay  401 not-executed: the API denied the `forward-auth` request  last ",
+        "0 of 6 protected requests got a 2xx. The others:\n     \
+         6  pay  refused by the API (6 with 401 at the login check)  last ",
     );
     assert_failing(&proxy, false);
     assert_eq!(upstream.executions_total(), 0);
@@ -137,7 +231,7 @@ fn shadow_line_has_the_refusals_and_what_could_not_be_evaluated() {
         wait_for_recent(&proxy, "pay", &["3 201 unprotected"]);
         assert_starts_with(
             &proxy,
-            "In the last 15 minutes, no request was protected.\n\
+            "no request was protected.\n\
              Not protected, although they had a key:\n     3  pay  the route is in shadow mode",
         );
         let text = proxy.report(&[]).stdout;
@@ -200,7 +294,7 @@ fn only_requests_with_a_key_or_refused_for_none_count_at_any_log_level() {
         proxy.send(&Req::post(path).auth("a")).assert_unmarked(201);
     }
     assert_eq!(proxy.send(&Req::new("TRACE", "/pay")).status, 405);
-    assert_starts_with(&proxy, "In the last 15 minutes, no request had a key.\n\n");
+    assert_starts_with(&proxy, "no request had a key.\n\n");
 
     proxy.send(&Req::post("/pay").auth("a"));
     proxy.send(&Req::post("/off").key("k"));
@@ -236,7 +330,7 @@ fn request_whose_client_has_left_is_counted() {
     wait_for_recent(&proxy, "pay", &["1 abandoned"]);
     assert_starts_with(
         &proxy,
-        "In the last 15 minutes, 0 of 1 protected request got a 2xx. The others:\n     \
+        "0 of 1 protected request got a 2xx. The others:\n     \
          1  pay  the client left before the answer",
     );
 
@@ -259,7 +353,7 @@ fn success_after_the_client_has_timed_out_is_listed_at_any_log_level() {
     wait_for_recent(&proxy, "pay", &["1 201 executed"]);
     assert_starts_with(
         &proxy,
-        "In the last 15 minutes, 0 of 1 protected request got a 2xx. The others:\n     \
+        "0 of 1 protected request got a 2xx. The others:\n     \
          1  pay  201 executed, but the client had left",
     );
     assert_eq!(upstream.executions_total(), 1);
