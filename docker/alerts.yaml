@@ -16,16 +16,31 @@ groups:
           description: "Retries have been refused in every 5 minutes for 15 minutes. Run `oncegate keys list --state unknown` and follow docs/guides/unknown-outcomes.md."
           runbook: docs/troubleshooting.md#outcome-unknown
 
-      # The gauge covers five minutes, so one burst keeps it at 1 for that long. `for` must be longer.
+      # The gauge covers five minutes, so one burst keeps it at 1 for that long. It must have been 1 for six.
+      # With `for`, every pause of two minutes between a quiet route's requests would start that wait again.
       - alert: OncegateRequestsFailing
-        expr: oncegate_requests_failing == 1
-        for: 6m
+        expr: >-
+          min_over_time(oncegate_requests_failing[6m]) == 1
+          and oncegate_requests_failing offset 6m == 1
+          and increase(oncegate_failed_requests_total[2m]) > 0
         labels:
           severity: page
         annotations:
           summary: "Requests on route {{ $labels.route }} get a 5xx from {{ $labels.instance }}"
           description: "oncegate itself is failing requests that have a key. Run `oncegate report` on this instance, which starts with what they got, and why."
           runbook: docs/troubleshooting.md#requests-are-failing
+
+      # Other programs export process_start_time_seconds too. The second range also matches an instance that is down.
+      - alert: OncegateCrashLooping
+        expr: >-
+          changes(process_start_time_seconds[10m]) > 3
+          and on (job, instance) count_over_time(oncegate_build_info[10m])
+        labels:
+          severity: page
+        annotations:
+          summary: "{{ $labels.instance }} has restarted {{ $value }} times in 10 minutes"
+          description: "Each crash can leave requests with an unknown outcome, and resets the report. Read the end of the previous log, and check the memory limit."
+          runbook: docs/troubleshooting.md#an-instance-keeps-restarting
 
       # Instances that share a store count the same records, so use max.
       # A probe or a late response has 15 minutes to resolve an outcome.

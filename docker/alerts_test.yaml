@@ -62,6 +62,10 @@ tests:
         values: '0 1+0x13 0+0x5'
       - series: 'oncegate_requests_failing{job="oncegate",instance="proxy-1",route="refund"}'
         values: '0 1+0x5 0 1+0x5 0+0x6'
+      - series: 'oncegate_failed_requests_total{job="oncegate",instance="proxy-1",route="pay"}'
+        values: '0+10x10 100+0x9'
+      - series: 'oncegate_failed_requests_total{job="oncegate",instance="proxy-1",route="refund"}'
+        values: '0 5 10+0x5 15 20+0x11'
     alert_rule_test:
       - eval_time: 6m
         alertname: OncegateRequestsFailing
@@ -78,11 +82,76 @@ tests:
               summary: "Requests on route pay get a 5xx from proxy-1"
               description: "oncegate itself is failing requests that have a key. Run `oncegate report` on this instance, which starts with what they got, and why."
               runbook: docs/troubleshooting.md#requests-are-failing
-      - eval_time: 13m
+      - eval_time: 10m
         alertname: OncegateRequestsFailing
         exp_alerts: *requests_failing
-      - eval_time: 15m
+      - eval_time: 12m
         alertname: OncegateRequestsFailing
+        exp_alerts: []
+
+  # An outage in minutes 1 to 3 keeps the gauge at 1 until minute 8.
+  - interval: 1m
+    input_series:
+      - series: 'oncegate_requests_failing{job="oncegate",instance="proxy-1",route="pay"}'
+        values: '0 1+0x7 0'
+      - series: 'oncegate_failed_requests_total{job="oncegate",instance="proxy-1",route="pay"}'
+        values: '0+10x3 30+0x5'
+    alert_rule_test:
+      - eval_time: 7m
+        alertname: OncegateRequestsFailing
+        exp_alerts: []
+      - eval_time: 8m
+        alertname: OncegateRequestsFailing
+        exp_alerts: []
+
+  # A new instance fails a batch of requests every four minutes.
+  - interval: 1m
+    input_series:
+      - series: 'oncegate_requests_failing{job="oncegate",instance="proxy-1",route="pay"}'
+        values: '1+0x8'
+      - series: 'oncegate_failed_requests_total{job="oncegate",instance="proxy-1",route="pay"}'
+        values: '5+0x3 10+0x3 15'
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: OncegateRequestsFailing
+        exp_alerts: []
+      - eval_time: 8m
+        alertname: OncegateRequestsFailing
+        exp_alerts: *requests_failing
+
+  # proxy-1 restarts four times, and is down in minute 5. proxy-2 is deployed and rolled back. api-1 is no oncegate.
+  - interval: 1m
+    input_series:
+      - series: 'process_start_time_seconds{job="oncegate",instance="proxy-1"}'
+        values: '0+60x4 stale 240+0x9'
+      - series: 'oncegate_build_info{job="oncegate",instance="proxy-1"}'
+        values: '1+0x4 stale 1+0x9'
+      - series: 'process_start_time_seconds{job="oncegate",instance="proxy-2"}'
+        values: '0 60 60 180+0x12'
+      - series: 'oncegate_build_info{job="oncegate",instance="proxy-2"}'
+        values: '1+0x15'
+      - series: 'process_start_time_seconds{job="api",instance="api-1"}'
+        values: '0+60x15'
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: OncegateCrashLooping
+        exp_alerts: []
+      - eval_time: 4m
+        alertname: OncegateCrashLooping
+        exp_alerts: &crash_looping
+          - exp_labels:
+              job: oncegate
+              instance: proxy-1
+              severity: page
+            exp_annotations:
+              summary: "proxy-1 has restarted 4 times in 10 minutes"
+              description: "Each crash can leave requests with an unknown outcome, and resets the report. Read the end of the previous log, and check the memory limit."
+              runbook: docs/troubleshooting.md#an-instance-keeps-restarting
+      - eval_time: 5m
+        alertname: OncegateCrashLooping
+        exp_alerts: *crash_looping
+      - eval_time: 11m
+        alertname: OncegateCrashLooping
         exp_alerts: []
 
   # A record is a day old, and retries are refused only in minutes 3 to 5 and in minute 18.
