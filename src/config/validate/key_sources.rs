@@ -103,7 +103,7 @@ pub(super) fn check(rules: &Rules, file: &ConfigFile, sink: &mut Sink) {
                             never be used";
                 sink.error(span.cloned(), message).hint(hint);
             }
-            KeySource::RequestHash => check_request_hash(span, rules, sink),
+            KeySource::RequestHash => check_request_hash(span, rules, file, sink),
         }
     }
 
@@ -203,7 +203,7 @@ fn outermost_array(pointer: &str) -> Option<&str> {
 }
 
 /// Checks the other rules of a route that lists `request-hash` at `hash_span`.
-fn check_request_hash(hash_span: Option<&Span>, rules: &Rules, sink: &mut Sink) {
+fn check_request_hash(hash_span: Option<&Span>, rules: &Rules, file: &ConfigFile, sink: &mut Sink) {
     let body = &rules.fingerprint.body;
     if body.value == BodyFormat::None {
         let span = later_span(hash_span, body.span.as_ref());
@@ -213,11 +213,13 @@ fn check_request_hash(hash_span: Option<&Span>, rules: &Rules, sink: &mut Sink) 
     }
 
     let uniqueness = &rules.key.uniqueness;
-    if uniqueness.value == Uniqueness::Global {
+    let is_inherited = set_in(uniqueness, &file.defaults.key.uniqueness) != SetIn::Route;
+    if uniqueness.value == Uniqueness::Global && is_inherited {
         let span = later_span(hash_span, uniqueness.span.as_ref());
-        let message = "`key.uniqueness = \"global\"` cannot be combined with `request-hash`";
-        let hint = "identical requests from different callers would conflict; use \
-                    `uniqueness = \"caller\"`";
+        let message = "a route with `request-hash` cannot inherit `key.uniqueness = \"global\"`";
+        let hint = "identical requests from different callers would conflict; set \
+                    `key.uniqueness` on the route, to `global` only if each caller's requests \
+                    contain a token of their own";
         sink.error(span, message).hint(hint);
     }
 
@@ -358,10 +360,6 @@ mod tests {
                 "`fingerprint.body",
             ),
             (
-                "key.sources = ['request-hash']\nkey.uniqueness = 'global'",
-                "`key.uniqueness",
-            ),
-            (
                 "key.sources = ['request-hash']\nkey.window = '2d'",
                 "longer than `retention`",
             ),
@@ -377,6 +375,24 @@ mod tests {
             assert_eq!(errors.0.len(), 1, "{errors}");
             assert!(errors.0[0].message.contains(message), "{errors}");
         }
+    }
+
+    #[test]
+    fn request_hash_is_global_only_if_the_route_says_so() {
+        let global = "key.uniqueness = 'global'";
+        let route = "methods = ['POST']\nkey.sources = ['request-hash']";
+
+        for defaults in ["", global] {
+            let loaded = load(defaults, &format!("{route}\n{global}")).unwrap();
+            let scope = &loaded.settings.routes.routes[0].policy.scope;
+            assert_eq!(scope.uniqueness, Uniqueness::Global);
+        }
+
+        let Err(errors) = load(global, route) else {
+            panic!("an inherited value was accepted")
+        };
+        assert_eq!(errors.0.len(), 1, "{errors}");
+        assert!(errors.0[0].message.contains("cannot inherit"), "{errors}");
     }
 
     #[test]
