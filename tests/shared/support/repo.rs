@@ -1,6 +1,7 @@
 //! Helpers for tests that compare files in the repository with the binary.
 
 use std::{
+    collections::BTreeSet,
     fs,
     path::{Path, PathBuf},
 };
@@ -73,4 +74,30 @@ pub fn code_blocks(page: &str, language: &str) -> Vec<String> {
         .filter_map(|block| block.strip_prefix(language)?.strip_prefix('\n'))
         .map(str::to_owned)
         .collect()
+}
+
+pub fn inline_code(text: &str) -> impl Iterator<Item = &str> {
+    text.split('`')
+        .skip(1)
+        .step_by(2)
+        .filter(|code| !code.contains('\n'))
+}
+
+/// Returns the inline code in one column of the first table after `heading`.
+pub fn table_column(page: &str, heading: &str, column: usize) -> BTreeSet<String> {
+    let text = read_repo_file(page);
+    let (_, section) = text
+        .split_once(&format!("# {heading}\n"))
+        .unwrap_or_else(|| panic!("{page}: no {heading}"));
+    let rows = section
+        .lines()
+        .skip_while(|line| !line.starts_with('|'))
+        .take_while(|line| line.starts_with('|'));
+    let values: BTreeSet<_> = rows
+        .skip(2)
+        .flat_map(|row| inline_code(row.split('|').nth(column + 1).unwrap()))
+        .map(str::to_owned)
+        .collect();
+    assert!(!values.is_empty(), "{page}: no table under {heading}");
+    values
 }

@@ -12,7 +12,9 @@ use serde_json::Value;
 
 use crate::support::{
     proxy::{run_cli, run_cli_in},
-    repo::{code_blocks, list_files, read_repo_file, repo_root, subcommands},
+    repo::{
+        code_blocks, inline_code, list_files, read_repo_file, repo_root, subcommands, table_column,
+    },
 };
 
 const CLI_REFERENCE: &str = "docs/reference/cli.md";
@@ -31,32 +33,6 @@ fn pages() -> Vec<String> {
         .map(str::to_owned),
     );
     pages
-}
-
-fn inline_code(text: &str) -> impl Iterator<Item = &str> {
-    text.split('`')
-        .skip(1)
-        .step_by(2)
-        .filter(|code| !code.contains('\n'))
-}
-
-/// Returns the inline code in one column of the first table after `heading`.
-fn table_column(page: &str, heading: &str, column: usize) -> BTreeSet<String> {
-    let text = read_repo_file(page);
-    let (_, section) = text
-        .split_once(&format!("# {heading}\n"))
-        .unwrap_or_else(|| panic!("{page}: no {heading}"));
-    let rows = section
-        .lines()
-        .skip_while(|line| !line.starts_with('|'))
-        .take_while(|line| line.starts_with('|'));
-    let values: BTreeSet<_> = rows
-        .skip(2)
-        .flat_map(|row| inline_code(row.split('|').nth(column + 1).unwrap()))
-        .map(str::to_owned)
-        .collect();
-    assert!(!values.is_empty(), "{page}: no table under {heading}");
-    values
 }
 
 #[test]
