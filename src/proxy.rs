@@ -102,6 +102,8 @@ pub struct Settings {
     pub shutdown_grace: Duration,
     /// Prefix of the `type` URI in every error response (RFC 9457).
     pub problem_base: String,
+    /// The HTML that browsers get for every problem, or `None` for the built-in page.
+    pub error_page: Option<bytes::Bytes>,
     /// Access for browser scripts on other origins (`[cors]`).
     pub cors: reply::cors::Settings,
     /// Whether to log each request's path instead of its route's template (`log.path`).

@@ -133,6 +133,10 @@ pub(super) struct Server {
     /// Prefix of the `type` member of an error response (RFC 9457).
     #[schemars(extend("default" = "urn:oncegate:problem:"))]
     pub(super) problem_base: Located<ProblemBase>,
+    /// HTML that [a browser gets](http.md#the-page-for-browsers) in place of oncegate's own errors,
+    /// usually `"${file:error.html}"`. It is sent as it is. If empty, a built-in page in English is
+    /// used.
+    pub(super) error_page: Located<Option<String>>,
 }
 
 /// The `[upstream]` section: the API that requests are forwarded to.

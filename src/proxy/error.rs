@@ -19,6 +19,7 @@ use super::{
     limits,
     reply::{
         IdempotencyStatus, Reply,
+        error_page::ProblemFormat,
         problem::{Problem, ProblemType, cause, detail},
     },
     request::{RequestContext, validate::ProtocolError},
@@ -258,7 +259,8 @@ pub(super) async fn problem_reply(
     };
 
     let status = problem.idempotency_status;
-    let mut response = problem.into_response(&config.settings.problem_base);
+    let format = ProblemFormat::for_request(&request.headers);
+    let mut response = problem.into_response(format, &config.settings);
     discard_upload(request, upload, unread, response.headers_mut()).await;
     Reply {
         response,
@@ -283,7 +285,7 @@ mod tests {
         };
         let problem = error.to_problem(&policy, &HeaderMap::new());
 
-        let (head, body) = problem.into_response("urn:oncegate:problem:").into_parts();
+        let (head, body) = problem.into_document("urn:oncegate:problem:").into_parts();
         let bytes = body.collect().await.unwrap().to_bytes();
         Response::from_parts(head, String::from_utf8(bytes.to_vec()).unwrap())
     }

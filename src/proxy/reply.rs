@@ -4,6 +4,7 @@
 pub(super) mod content_coding;
 pub(crate) mod cors;
 pub(super) mod echo;
+pub(super) mod error_page;
 pub(super) mod problem;
 
 use bytes::Bytes;
@@ -201,6 +202,33 @@ fn assemble(mut parts: response::Parts, bytes: Bytes, trailers: &HeaderList) -> 
 pub(crate) fn wants_trailers(headers: &HeaderMap) -> bool {
     headers::list(headers, header::TE)
         .any(|member| without_parameters(member).eq_ignore_ascii_case(b"trailers"))
+}
+
+/// A member of `Accept` or `Accept-Encoding`.
+struct WeightedMember<'a> {
+    name: &'a [u8],
+    is_accepted: bool,
+}
+
+fn weighted_members(
+    request: &HeaderMap,
+    name: HeaderName,
+) -> impl Iterator<Item = WeightedMember<'_>> {
+    headers::list(request, name).map(|member| {
+        let mut parts = member.split(|&byte| byte == b';').map(<[u8]>::trim_ascii);
+        WeightedMember {
+            name: parts.next().unwrap_or_default(),
+            is_accepted: !parts.any(is_zero_weight),
+        }
+    })
+}
+
+/// Returns whether `parameter` is a weight such as `q=0` or `q=0.000`, which refuses a coding.
+fn is_zero_weight(parameter: &[u8]) -> bool {
+    let [b'q' | b'Q', b'=', weight @ ..] = parameter else {
+        return false;
+    };
+    weight.iter().all(|byte| matches!(byte, b'0' | b'.'))
 }
 
 #[cfg(test)]

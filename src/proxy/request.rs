@@ -27,7 +27,9 @@ use self::{
     client::{AbortOnDisconnect, ClientConnection, HalfCloseGrace},
     validate::{ProtocolError, ValidatedHead},
 };
-use super::{ConfigSnapshot, Proxy, body::Body, limits::RoutePermit};
+use super::{
+    ConfigSnapshot, Proxy, body::Body, limits::RoutePermit, reply::error_page::ProblemFormat,
+};
 use crate::upstream::{
     LastAddress,
     headers::{self, ClientHop, RequestKind, RewriteError},
@@ -42,6 +44,8 @@ pub(crate) struct RequestContext {
     pub(super) inbound: Arc<InboundHead>,
     /// The request's `Idempotency-Cancel` header, which has been removed from `inbound`.
     pub(super) cancel: CancelHeader,
+    /// This is chosen in advance, because [`Self::take_outbound_head`] takes the headers.
+    pub(super) problem_format: ProblemFormat,
     /// The `response_timeout` of the request's route, or that of `[upstream]` until the route is
     /// known.
     pub(super) response_timeout: Duration,
@@ -96,6 +100,7 @@ impl RequestContext {
 
         Self {
             response_timeout: config.upstream.settings().response_timeout,
+            problem_format: ProblemFormat::for_request(&inbound.parts.headers),
             proxy,
             config,
             client,

@@ -120,6 +120,7 @@ fn settings() -> Settings {
         shutdown_delay: TIMEOUT,
         shutdown_grace: TIMEOUT,
         problem_base: String::new(),
+        error_page: None,
         cors: cors::Settings {
             allow_origins: Vec::new(),
             allow_credentials: false,

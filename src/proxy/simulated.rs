@@ -30,7 +30,7 @@ fn respond(problem: Problem) -> Response<Body> {
     let status = problem.idempotency_status;
     let mut response = problem
         .with_record_id(Some(RecordId([0; 32])))
-        .into_response("urn:oncegate:problem:");
+        .into_document("urn:oncegate:problem:");
     add_idempotency_headers(response.headers_mut(), status, &HeaderMap::new());
     response
 }

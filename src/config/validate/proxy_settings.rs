@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, path::Path};
 
+use bytes::Bytes;
 use http::HeaderName;
 use oncegate_core::{
     idempotency::{policy::ScopeSource, protocol::cancel::CANCEL_HEADER},
@@ -10,7 +11,7 @@ use oncegate_core::{
 
 use super::{cors_section, distinct, fields::header_of, tls_section, values};
 use crate::{
-    config::{file::ConfigFile, sink::Sink},
+    config::{file::ConfigFile, sink::Sink, value::Located},
     proxy::{self, ListenAddress},
     upstream,
 };
@@ -47,6 +48,7 @@ pub(super) fn resolve(
         shutdown_delay: server.shutdown_delay.value.0,
         shutdown_grace: server.shutdown_grace.value.0,
         problem_base: server.problem_base.value.0.clone(),
+        error_page: error_page(&server.error_page, sink),
         cors,
         log_path: file.log.path.value,
         namespace: file.store.namespace.value.0.clone(),
@@ -56,6 +58,19 @@ pub(super) fn resolve(
         new_keys_per_caller: u32::try_from(limits.new_keys_per_caller.value.0).unwrap_or(u32::MAX),
         store_timeout: file.store.timeout.value.0,
     }
+}
+
+fn error_page(setting: &Located<Option<String>>, sink: &mut Sink) -> Option<Bytes> {
+    let page = setting.value.clone()?;
+
+    // The directive of the same name in nginx takes a path.
+    if page.ends_with(".html") || page.ends_with(".htm") {
+        let message = "`server.error_page` looks like a path, which browsers would show as text";
+        let hint = "read the file with `${file:PATH}`";
+        sink.warning(setting.span.clone(), message).hint(hint);
+    }
+
+    Some(page.into())
 }
 
 fn trusted_headers(routes: &[&Route]) -> Vec<HeaderName> {

@@ -17,6 +17,7 @@ use oncegate_core::idempotency::{
     HeaderList, Overload, StoredBody, StoredResponse, record::response::UNREQUESTED_CODING_HEADER,
 };
 
+use super::{WeightedMember, weighted_members};
 use crate::{
     BoxError,
     proxy::body::{Body, SEND_BUFFER_BYTES, StreamingMemory},
@@ -292,11 +293,7 @@ fn may_transform(stored: &HeaderList) -> bool {
 fn accepts(request: &HeaderMap, coding: Coding) -> bool {
     let mut is_accepted_by_wildcard = false;
 
-    for member in list(request, header::ACCEPT_ENCODING) {
-        let mut parts = member.split(|&byte| byte == b';').map(<[u8]>::trim_ascii);
-        let name = parts.next().unwrap_or_default();
-        let is_accepted = !parts.any(is_zero_weight);
-
+    for WeightedMember { name, is_accepted } in weighted_members(request, header::ACCEPT_ENCODING) {
         if Coding::from_name(name) == Some(coding) {
             return is_accepted;
         }
@@ -306,12 +303,4 @@ fn accepts(request: &HeaderMap, coding: Coding) -> bool {
     }
 
     is_accepted_by_wildcard
-}
-
-/// Returns whether `parameter` is a weight such as `q=0` or `q=0.000`, which refuses a coding.
-fn is_zero_weight(parameter: &[u8]) -> bool {
-    let [b'q' | b'Q', b'=', weight @ ..] = parameter else {
-        return false;
-    };
-    weight.iter().all(|byte| matches!(byte, b'0' | b'.'))
 }

@@ -20,9 +20,13 @@ use oncegate_core::idempotency::{
 use serde_json::{Map, Value, json};
 
 pub(crate) use self::problem_type::ProblemType;
-use super::IdempotencyStatus;
+use super::{
+    IdempotencyStatus,
+    error_page::{self, ProblemFormat},
+};
 use crate::{
     proxy::{
+        Settings,
         body::{self, Body},
         request::validate::ProtocolError,
     },
@@ -330,18 +334,47 @@ impl Problem {
             .with_header(header::WWW_AUTHENTICATE, challenge)
     }
 
-    /// Serializes the problem. `base` is the prefix of its `type` URI. The caller must apply
-    /// `idempotency_status` and `close`.
-    pub(crate) fn into_response(self, base: &str) -> Response<Body> {
+    /// Serializes the problem. The caller must apply `idempotency_status` and `close`.
+    pub(crate) fn into_response(
+        self,
+        format: ProblemFormat,
+        settings: &Settings,
+    ) -> Response<Body> {
+        match format {
+            ProblemFormat::Json => self.into_document(&settings.problem_base),
+            ProblemFormat::Html => self.into_page(settings.error_page.as_ref()),
+        }
+    }
+
+    /// Serializes the problem as JSON. `base` is the prefix of its `type` URI.
+    pub(crate) fn into_document(self, base: &str) -> Response<Body> {
         let json = self.to_json(base);
-        let mut response = Response::new(body::full(json));
+        self.in_english()
+            .respond_with("application/problem+json", json)
+    }
+
+    fn into_page(self, own_page: Option<&Bytes>) -> Response<Body> {
+        if let Some(page) = own_page {
+            return self.respond_with(error_page::CONTENT_TYPE, page.clone());
+        }
+
+        let record_id = self.members.get("record_id").and_then(Value::as_str);
+        let page = error_page::built_in(self.kind.into(), record_id);
+        self.in_english()
+            .respond_with(error_page::CONTENT_TYPE, page)
+    }
+
+    fn in_english(self) -> Self {
+        self.with_header(header::CONTENT_LANGUAGE, HeaderValue::from_static("en"))
+    }
+
+    fn respond_with(self, content_type: &'static str, content: Bytes) -> Response<Body> {
+        let mut response = Response::new(body::full(content));
         *response.status_mut() = self.status;
         response.extensions_mut().insert(IsProblem);
 
-        let content_type = HeaderValue::from_static("application/problem+json");
         let headers = response.headers_mut();
-        headers.insert(header::CONTENT_TYPE, content_type);
-        headers.insert(header::CONTENT_LANGUAGE, HeaderValue::from_static("en"));
+        headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
         headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
         headers.extend(self.headers);
 

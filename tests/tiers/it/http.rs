@@ -2,6 +2,7 @@
 
 mod access_log;
 mod cors;
+mod error_page;
 mod framing;
 mod headers;
 mod key_forwarding;
