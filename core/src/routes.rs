@@ -84,8 +84,12 @@ impl<'t> Routed<'t> {
     fn is_unprotected(&self) -> bool {
         match self.route.policy.mode {
             Mode::Off | Mode::Shadow => true,
-            Mode::Enforce => matches!(self.admission, Admission::Passthrough(_)),
+            Mode::Enforce => self.is_passthrough(),
         }
+    }
+
+    fn is_passthrough(&self) -> bool {
+        matches!(self.admission, Admission::Passthrough(_))
     }
 }
 
@@ -187,12 +191,14 @@ impl RouteTable {
     ///
     /// # Encoded slashes
     /// Some upstreams treat `%2F` as a separator, and others as part of a segment. This function
-    /// first treats it as a separator. If the request is then unprotected, but the other
-    /// interpretation leads to a route that requires a key, that route is used.
+    /// first treats it as a separator. It uses the other interpretation in two cases:
     ///
-    /// For example, `/orders/{id}` requires a key, and a request for `/orders/a%2Fb` has none. Read
-    /// as `/orders/a/b`, it matches no route and would be forwarded. Read with `a%2Fb` as one
-    /// segment, it matches that route and is rejected.
+    /// - The request would be unprotected, and the other route requires a key.
+    /// - The request would be neither protected nor shadowed, and the other route is a `[[route]]`
+    ///   that does more than forward it.
+    ///
+    /// For example, `/orders/a%2Fb` does not match `/orders/{id}` if it is read as `/orders/a/b`,
+    /// but the upstream may still give it to that handler.
     pub fn admit(&self, head: &RequestHead<'_>, body: Option<&Fields<'_>>) -> Routed<'_> {
         let routed = self.admit_with_path(&canonical(head.target), head, body);
 
@@ -203,7 +209,10 @@ impl RouteTable {
             && let Some(other_path) = path::canonical_with_encoded_slashes(head.target)
         {
             let alternative = self.admit_with_path(&other_path, head, body);
-            if alternative.route.requires_key(head.method) {
+            let is_only_handled_there = routed.is_passthrough()
+                && !alternative.is_passthrough()
+                && alternative.route.template().is_some();
+            if alternative.route.requires_key(head.method) || is_only_handled_there {
                 return alternative;
             }
         }
@@ -233,8 +242,8 @@ impl RouteTable {
     /// `authority` may include a port or be empty. `path` is the path as sent; a query is ignored.
     ///
     /// `%2F` is treated as a separator, unless a route that requires a key is found only by
-    /// treating it as part of a segment. [`admit`](Self::admit) also checks whether the request is
-    /// protected before it switches, which cannot be known here without the headers and body.
+    /// treating it as part of a segment. [`admit`](Self::admit) also considers which route would
+    /// protect the request, which cannot be known here without the headers and body.
     pub fn candidates(&self, method: &Method, authority: &str, path: &str) -> Vec<&Route> {
         let mut candidates = self.find_candidates(method, authority, &canonical(path));
 

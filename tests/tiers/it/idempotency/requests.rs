@@ -1,5 +1,6 @@
 //! Which requests are protected, and which count as the same operation.
 
+mod encoded_slash;
 mod fingerprint;
 mod key_reuse;
 mod key_sources;
