@@ -11,12 +11,13 @@ use crate::support::{
 
 const JSON_ID: &str = "identity = 'json:/id', cache_ttl = '5m'";
 
-const BROWSER: [(&str, &str); 5] = [
+const BROWSER: [(&str, &str); 6] = [
     ("User-Agent", "Firefox"),
     ("Origin", "https://shop.test"),
     ("Referer", "https://shop.test/cart"),
     ("Accept-Language", "de"),
     ("X-Requested-With", "XMLHttpRequest"),
+    ("X-WP-Nonce", "5f3a9c01de"),
 ];
 
 fn from_browser(request: Req) -> Req {
@@ -66,6 +67,26 @@ fn authorization_of_a_replay_carries_them() {
     proxy.send(&request).assert_replayed(201);
 
     assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
+fn lookup_and_authorization_carry_no_other_nonce() {
+    let upstream = Upstream::start(api_with_users());
+    let proxy = forward_auth_proxy(&upstream, JSON_ID)
+        .defaults("replay = { authorize = 'GET /me' }")
+        .start();
+    let names = ["X-Nonce", "Nonce", "X-WP-Nonce-Id", "X-CSRF-Token"];
+    let add = |request: Req, name| request.header(name, "once");
+    let request = names.into_iter().fold(Req::pay("k1").auth("alice"), add);
+
+    proxy.send(&request).assert_executed(201);
+    proxy.send(&request).assert_replayed(201);
+
+    let [lookup, payment, authorization] = upstream.requests().try_into().unwrap();
+    for name in names {
+        let values = [&lookup, &payment, &authorization].map(|request| request.header(name));
+        assert_eq!(values, [None, Some("once"), None], "{name}");
+    }
 }
 
 #[test]

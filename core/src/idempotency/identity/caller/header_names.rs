@@ -50,14 +50,16 @@ const TOOL_HEADERS: &[&str] = &[
 ];
 
 /// Whole names of headers that describe the client and its page. An API may accept a session only
-/// together with them: Flask-Login binds it to `User-Agent`, and Laravel Sanctum needs `Origin` or
-/// `Referer`.
+/// together with them: Flask-Login binds it to `User-Agent`, Laravel Sanctum needs `Origin` or
+/// `Referer`, and WordPress needs `X-WP-Nonce`. That nonce is reusable. Any other may be valid only
+/// once, and a lookup would then use it up.
 const CLIENT_HEADERS: &[&str] = &[
     "accept-language",
     "origin",
     "referer",
     "user-agent",
     "x-requested-with",
+    "x-wp-nonce",
 ];
 
 /// Only this many letters and digits at the end of a name are examined, which bounds the work for a
