@@ -6,7 +6,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use http::StatusCode;
 use oncegate_core::idempotency::policy::Mode;
 
 use super::{certificates, fd_limit};
@@ -152,7 +151,7 @@ async fn check_forward_auth(settings: &Settings) -> Vec<Finding> {
                 "make the endpoint answer 401; everyone with that ID shares stored responses, and \
                  can get a false `cancelled`",
             ),
-            Ok(answer) if !has_judged_credential(answer.status) => Finding::warning(
+            Ok(answer) if !answer.has_judged_credential() => Finding::warning(
                 check,
                 format!("cannot test {name}: it answered {}", answer.status.as_u16()),
                 "check forward_auth.request, and make the endpoint answer 401 to an invalid \
@@ -171,15 +170,6 @@ async fn check_forward_auth(settings: &Settings) -> Vec<Finding> {
         });
     }
     findings
-}
-
-/// Returns whether a lookup's `status` is an answer about its credential. Any other may come from a
-/// wrong path, a gateway or a rate limit.
-fn has_judged_credential(status: StatusCode) -> bool {
-    matches!(
-        status.as_u16(),
-        200..=299 | 302 | 303 | 400 | 401 | 403 | 422
-    )
 }
 
 async fn check_lookup_service(url: &str, service: &upstream::Settings) -> Finding {

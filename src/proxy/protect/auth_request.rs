@@ -3,12 +3,16 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{HeaderName, Request, Response, StatusCode, header, request};
-use oncegate_core::idempotency::{
-    NotStored, Policy, RouteName, identity::caller, message::request::filter_headers,
-    policy::AuthorizeRequest,
+use http::{HeaderName, Request, Response, StatusCode, header, request, response};
+use oncegate_core::{
+    idempotency::{
+        NotStored, Policy, RouteName, identity::caller, message::request::filter_headers,
+        policy::AuthorizeRequest,
+    },
+    routes::canonical,
 };
 use tokio::time::timeout;
+use url::Url;
 
 use crate::{
     BoxError,
@@ -52,21 +56,13 @@ impl AuthError {
 
 /// The upstream's response, whose status is never 1xx.
 pub(crate) struct AuthResponse {
-    pub(super) head: http::response::Parts,
+    pub(super) head: response::Parts,
     /// Empty if the `needs_body` argument of [`send`] returned `false` for the status.
     pub(super) body: Bytes,
     reservation: Reservation,
 }
 
 impl AuthResponse {
-    /// Returns whether this is a redirect of the kind that leads to a login page.
-    ///
-    /// No redirect may be passed on. The client would follow it, and take the 200 of its target for
-    /// the result of the operation.
-    pub(super) fn is_login_redirect(&self) -> bool {
-        [StatusCode::FOUND, StatusCode::SEE_OTHER].contains(&self.head.status)
-    }
-
     pub(crate) fn is_rate_limited(&self) -> bool {
         self.head.status == StatusCode::TOO_MANY_REQUESTS
     }
@@ -112,6 +108,27 @@ impl AuthResponse {
             outcome: RequestOutcome::Denied,
         }
     }
+}
+
+/// Returns whether `head`, an answer of `endpoint`, is a redirect of the kind that leads to a login
+/// page. A 307 to the endpoint's own path only corrects the URL, so every user would get it.
+///
+/// No redirect may be passed on. The client would follow it, and take the 200 of its target for the
+/// result of the operation.
+pub(super) fn is_login_redirect(head: &response::Parts, endpoint: &AuthorizeRequest) -> bool {
+    match head.status {
+        StatusCode::FOUND | StatusCode::SEE_OTHER => true,
+        StatusCode::TEMPORARY_REDIRECT => redirect_target(head, endpoint)
+            .is_some_and(|target| canonical(target.path()) != canonical(endpoint.target.path())),
+        _ => false,
+    }
+}
+
+/// Resolves `Location` against the path of `endpoint` (RFC 9110 §10.2.2), on an invented host.
+fn redirect_target(head: &response::Parts, endpoint: &AuthorizeRequest) -> Option<Url> {
+    let location = String::from_utf8_lossy(head.headers.get(header::LOCATION)?.as_bytes());
+    let base = Url::parse(&format!("http://upstream{}", endpoint.target)).ok()?;
+    base.join(&location).ok()
 }
 
 /// Builds the request head for `endpoint`: [`with_credentials`], rewritten for the upstream in the

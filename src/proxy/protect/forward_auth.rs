@@ -153,6 +153,15 @@ fn confirms_outage(
 pub(crate) struct StrangerLookup {
     pub(crate) status: StatusCode,
     pub(crate) has_identity: bool,
+    is_login_redirect: bool,
+}
+
+impl StrangerLookup {
+    /// Returns whether this is an answer about the credential. Any other may come from a wrong
+    /// path, a gateway or a rate limit.
+    pub(crate) fn has_judged_credential(&self) -> bool {
+        self.is_login_redirect || matches!(self.status.as_u16(), 200..=299 | 400 | 401 | 403 | 422)
+    }
 }
 
 /// Sends one lookup with an invented credential. `routes` has the settings of all routes that share
@@ -213,6 +222,7 @@ pub(crate) async fn look_up_stranger(
             has_identity: routes
                 .iter()
                 .any(|settings| read_identity(&head, &body, settings).is_ok()),
+            is_login_redirect: auth_request::is_login_redirect(&head, endpoint),
         })
     };
     timeout(api.response_timeout, exchange)
@@ -256,7 +266,7 @@ fn is_denial(status: StatusCode) -> bool {
 /// Returns how a response without an ID shows that nobody is logged in, or `None` if it does not.
 /// A member that is merely absent shows nothing, because the API may have renamed it.
 fn logged_out_cause(response: &AuthResponse, settings: &ForwardAuth) -> Option<&'static str> {
-    if response.is_login_redirect() {
+    if auth_request::is_login_redirect(&response.head, &settings.request) {
         return Some("the forward-auth request was redirected");
     }
 

@@ -172,7 +172,7 @@ async fn authorize(
         Ok(Authorization::Granted)
     } else if is_denial(status) {
         Ok(Authorization::Denied(response.into_denial(context)))
-    } else if response.is_login_redirect() {
+    } else if auth_request::is_login_redirect(&response.head, endpoint) {
         let cause = "the `replay.authorize` request was redirected";
         let logged_out = response.into_logged_out(&route.name, endpoint, cause);
         Err(logged_out.into())

@@ -263,6 +263,44 @@ fn logged_out_user_gets_401_with_the_cors_headers_of_the_lookup() {
 }
 
 #[test]
+fn temporary_redirect_means_logged_out_unless_it_keeps_the_path() {
+    let upstream = Upstream::payments();
+    let proxy = forward_auth_proxy(&upstream, JSON_ID).start();
+    let redirected_to = |location: &'static str| {
+        upstream.set_script(Script::on_request(move |exchange| {
+            exchange.respond(307, &[("Location", location)], b"");
+        }));
+        proxy.send(&Req::pay("k1"))
+    };
+    let doctors_verdict =
+        || check_status(&doctor(&proxy.config.file()).1, "forward-auth").to_owned();
+
+    for login in [
+        "/api/auth/signin?callbackUrl=/me",
+        "/me/login",
+        "login",
+        "https://xn--bcher-kva.test",
+        "https://login.test?next=/me",
+    ] {
+        redirected_to(login).assert_problem(401, "caller-unknown", "not-executed");
+    }
+    assert_eq!(doctors_verdict(), "ok");
+    proxy.expect_no_problem();
+
+    for same_path in [
+        "/me/",
+        "me/",
+        "?lang=en",
+        "HTTPS://www.test:8443/me#a",
+        "//www.test/me/?a",
+    ] {
+        redirected_to(same_path).assert_problem(503, "identity-unavailable", "not-executed");
+    }
+    assert_eq!(doctors_verdict(), "warn");
+    assert_eq!(lookups(&upstream), upstream.requests().len());
+}
+
+#[test]
 fn only_a_redirect_means_logged_out_unless_the_id_is_in_json() {
     let xml_types = "application/xml, text/xml, application/*;q=0.1";
 

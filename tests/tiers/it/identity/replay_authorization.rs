@@ -104,8 +104,9 @@ fn redirect_is_never_passed_on() {
     for (redirect, status, problem_type) in [
         (302, 401, "caller-unknown"),
         (303, 401, "caller-unknown"),
+        (307, 401, "caller-unknown"),
         (301, 502, "upstream-unreachable"),
-        (307, 502, "upstream-unreachable"),
+        (308, 502, "upstream-unreachable"),
     ] {
         upstream.set_script(Script::on_request(move |exchange| {
             exchange.respond(redirect, &[("Location", "/login")], b"");
@@ -118,7 +119,7 @@ fn redirect_is_never_passed_on() {
     }
     assert_eq!(
         (auth_request_count(&upstream), upstream.executions("k1")),
-        (4, 1)
+        (5, 1)
     );
 }
 
