@@ -28,7 +28,7 @@ pub use self::{
         cancel::{CancelHeader, Intent},
         claim::{Claim, ClaimRequest, Disposition},
         decide::{Admission, Decision, Outcome, PassthroughReason, StoreFailure},
-        rejection::{InvalidRequest, Overload, Rejection, TokenRejection},
+        rejection::{IdentityFailure, InvalidRequest, Overload, Rejection, TokenRejection},
         swap::{Expect, RecordPhase, RecordSlot, SwapResult, Write, WriteKind},
     },
     record::{

@@ -16,9 +16,10 @@ use http_body_util::BodyExt as _;
 use hyper::upgrade::OnUpgrade;
 use oncegate_core::{
     idempotency::{
-        Caller, Disposition, IdempotencyKey, Intent, Outcome, Rejection, effect::Effect,
-        identity::caller::VerifiedIdentity, policy::response_conditions::ResponseFields,
-        protocol::decide, record::UnknownReason, shadow,
+        Caller, Disposition, IdempotencyKey, IdentityFailure, Intent, Outcome, Rejection,
+        effect::Effect, identity::caller::VerifiedIdentity,
+        policy::response_conditions::ResponseFields, protocol::decide, record::UnknownReason,
+        shadow,
     },
     routes::Route,
 };
@@ -313,7 +314,8 @@ impl PendingCaller {
             Identified::Caller(caller) => Ok(caller),
             // A rate limit says nothing about the request's credentials.
             Identified::Denied(response) if response.is_rate_limited() => {
-                Err(Rejection::IdentityUnavailable)
+                let failure = IdentityFailure::NoId(StatusCode::TOO_MANY_REQUESTS);
+                Err(Rejection::IdentityUnavailable(failure))
             }
             Identified::Denied(_) | Identified::LoggedOut(_) => Err(Rejection::CallerUnknown),
         }

@@ -2,8 +2,8 @@
 
 use oncegate_core::{
     idempotency::{
-        Admission, Caller, CancelHeader, FieldSource, Fingerprint, IdempotencyKey, Intent,
-        InvalidRequest, PassthroughReason, Policy, RecordId, TokenRejection,
+        Admission, Caller, CancelHeader, FieldSource, Fingerprint, IdempotencyKey, IdentityFailure,
+        Intent, InvalidRequest, PassthroughReason, Policy, RecordId, TokenRejection,
         identity::{
             caller::{VerifiedIdentity, bearer_token, compared_headers},
             echo::Echo,
@@ -501,7 +501,7 @@ fn authenticate(
         return Err(Rejection::CallerUnverified(TokenRejection::Missing));
     };
     let Some(jwt_settings) = &settings.jwt else {
-        return Err(Rejection::IdentityUnavailable);
+        return Err(Rejection::IdentityUnavailable(IdentityFailure::NoKeys));
     };
 
     let (claims, note) = match &jwt_settings.trust {
@@ -510,8 +510,10 @@ fn authenticate(
             "the token is verified",
         ),
         Trust::Jwks(JwksSource::File(path)) => {
-            let text = std::fs::read(path).map_err(|_| Rejection::IdentityUnavailable)?;
-            let keys = KeySet::parse(&text).map_err(|_| Rejection::IdentityUnavailable)?;
+            let text = std::fs::read(path)
+                .map_err(|_| Rejection::IdentityUnavailable(IdentityFailure::NoKeys))?;
+            let keys = KeySet::parse(&text)
+                .map_err(|_| Rejection::IdentityUnavailable(IdentityFailure::NoKeys))?;
             let claims = jwt::verify(token, &keys, &jwt_settings.rules);
             (claims, "the token is verified")
         }
@@ -679,7 +681,7 @@ fn rejection_reason(rejection: &Rejection, policy: &Policy) -> String {
             }
         },
         Rejection::CancelUnsupported(reason) => &reason.to_string(),
-        Rejection::IdentityUnavailable => "cannot load the JWT signing keys",
+        Rejection::IdentityUnavailable(_) => "cannot load the JWT signing keys",
         Rejection::RequestTooLarge { limit } => &format!(
             "the body is larger than max_request_body = {}",
             format_size(*limit)

@@ -7,7 +7,7 @@ use http::{HeaderValue, Request, StatusCode, header, request::Parts, response};
 use http_body_util::{BodyExt, Limited};
 use oncegate_core::{
     idempotency::{
-        FieldSource, Message, Rejection,
+        FieldSource, IdentityFailure, Message, Rejection,
         identity::{
             caller::{self, UpstreamIdentity},
             digest::Digest,
@@ -58,7 +58,7 @@ pub(super) async fn look_up(
     destination: &Destination,
     settings: &ForwardAuth,
 ) -> Result<Lookup, Rejection> {
-    let unavailable = |error: AuthError| {
+    let unavailable = |failure: IdentityFailure, error: AuthError| {
         if let AuthError::UpstreamDown = error {
             return Rejection::UpstreamUnreachable;
         }
@@ -68,12 +68,13 @@ pub(super) async fn look_up(
             endpoint = %settings.request, %error,
             "forward_auth.request did not identify the caller"
         );
-        Rejection::IdentityUnavailable
+        Rejection::IdentityUnavailable(failure)
     };
+    let no_response = |error| unavailable(IdentityFailure::NoResponse, error);
 
     let mut head =
-        auth_request::build(context, &route.policy, &settings.request).map_err(unavailable)?;
-    negotiate_body(&mut head, settings).map_err(unavailable)?;
+        auth_request::build(context, &route.policy, &settings.request).map_err(no_response)?;
+    negotiate_body(&mut head, settings).map_err(no_response)?;
 
     let cache = &context.config.identities;
     let cache_key = (!settings.cache_ttl.is_zero()).then(|| cache_key(&head, settings));
@@ -107,7 +108,7 @@ pub(super) async fn look_up(
     {
         return Err(Rejection::UpstreamUnreachable);
     }
-    let response = result.map_err(unavailable)?;
+    let response = result.map_err(no_response)?;
 
     if is_denial(response.head.status) {
         return Ok(Lookup::Denied(Box::new(response)));
@@ -115,7 +116,10 @@ pub(super) async fn look_up(
     let identity = match read_identity(&response.head, &response.body, settings) {
         Ok(identity) => identity,
         Err(error) => {
-            let cause = logged_out_cause(&response, settings).ok_or_else(|| unavailable(error))?;
+            let Some(cause) = logged_out_cause(&response, settings) else {
+                let failure = IdentityFailure::NoId(response.head.status);
+                return Err(unavailable(failure, error));
+            };
             let logged_out = response.into_logged_out(&route.name, &settings.request, cause);
             return Ok(Lookup::LoggedOut(logged_out));
         }

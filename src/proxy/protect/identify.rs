@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use oncegate_core::{
     idempotency::{
-        Caller, Policy, Rejection, TokenRejection,
+        Caller, IdentityFailure, Policy, Rejection, TokenRejection,
         identity::caller::{VerifiedIdentity, bearer_token, signed::is_ntlm},
     },
     routes::Route,
@@ -159,7 +159,7 @@ fn token_to_verify<'a>(
 
     // Configuration validation ensures that a `jwt:` scope has a verifier.
     let Some(verifier) = context.config.verifier.as_deref() else {
-        return Err(Rejection::IdentityUnavailable);
+        return Err(Rejection::IdentityUnavailable(IdentityFailure::NoKeys));
     };
 
     Ok(Some(UnverifiedToken { token, verifier }))
@@ -171,7 +171,7 @@ impl From<VerifyError> for Rejection {
             VerifyError::Rejected(reason) => {
                 Self::CallerUnverified(TokenRejection::Invalid(reason.description()))
             }
-            VerifyError::KeysUnavailable => Self::IdentityUnavailable,
+            VerifyError::KeysUnavailable => Self::IdentityUnavailable(IdentityFailure::NoKeys),
         }
     }
 }

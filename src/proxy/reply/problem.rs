@@ -199,7 +199,7 @@ impl Problem {
             }
             Rejection::SplitCookie => Self::new(ProblemType::CallerUnknown, detail::SPLIT_COOKIE),
             Rejection::CallerUnverified(reason) => Self::unauthenticated(*reason),
-            Rejection::IdentityUnavailable => {
+            Rejection::IdentityUnavailable(_) => {
                 let detail = detail::identity_unavailable(policy);
                 Self::unavailable(ProblemType::IdentityUnavailable, detail)
             }
@@ -404,7 +404,8 @@ impl Problem {
 #[cfg(test)]
 mod tests {
     use oncegate_core::idempotency::{
-        InvalidRequest, identity::key::KeyError, protocol::rejection::CancelRejection, samples,
+        IdentityFailure, InvalidRequest, identity::key::KeyError,
+        protocol::rejection::CancelRejection, samples,
     };
 
     use super::*;
@@ -418,7 +419,7 @@ mod tests {
             Rejection::CallerUnknown,
             Rejection::SplitCookie,
             Rejection::CallerUnverified(TokenRejection::Missing),
-            Rejection::IdentityUnavailable,
+            Rejection::IdentityUnavailable(IdentityFailure::NoKeys),
             Rejection::CallerChanged,
             Rejection::RequestInvalid(InvalidRequest::Grpc),
             Rejection::RequestTimeout,

@@ -23,6 +23,7 @@ use crate::{
         ConfigSnapshot, Proxy,
         observe::ObservedRequest,
         random::random_token,
+        reply::problem::cause,
         request::{self, InboundHead},
     },
     runtime::blocking,
@@ -107,9 +108,11 @@ impl Observer {
 
         match cause {
             // These failures are temporary, and say nothing about the request itself.
-            NoClaim::Rejected(Rejection::IdentityUnavailable | Rejection::Overloaded(_)) => {
-                let reason = "the caller's identity could not be looked up";
-                observations.record_not_observed(&self.route, reason);
+            NoClaim::Rejected(Rejection::IdentityUnavailable(failure)) => {
+                observations.record_not_observed(&self.route, cause::identity_unavailable(failure));
+            }
+            NoClaim::Rejected(Rejection::Overloaded(limit)) => {
+                observations.record_not_observed(&self.route, cause::overloaded(limit));
             }
             NoClaim::Rejected(rejection) => {
                 if rejection == Rejection::KeyMissing {

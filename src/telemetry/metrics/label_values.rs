@@ -68,7 +68,7 @@ impl RequestOutcome {
             | Rejection::CancelUnsupported(_)
             | Rejection::RequestInvalid(_) => Self::Invalid,
             Rejection::Cancelled => Self::Cancelled,
-            Rejection::IdentityUnavailable => Self::RejectedIdentity,
+            Rejection::IdentityUnavailable(_) => Self::RejectedIdentity,
             Rejection::CallerChanged => Self::CallerChanged,
             Rejection::RequestTimeout | Rejection::RequestTooLarge { .. } => Self::RejectedLimit,
             Rejection::KeyReused => Self::Mismatch,

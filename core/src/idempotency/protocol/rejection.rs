@@ -28,7 +28,7 @@ pub enum Rejection {
     #[strum(serialize = "caller-unknown")]
     CallerUnverified(TokenRejection),
     /// The JWT verification keys are unavailable, or the `forward-auth` lookup failed.
-    IdentityUnavailable,
+    IdentityUnavailable(IdentityFailure),
     /// The key was first used with a different credential or tenant header.
     CallerChanged,
     /// The request is malformed, or ambiguous in a way that could hide the key or the caller.
@@ -113,6 +113,17 @@ pub enum TokenRejection {
     Invalid(&'static str),
     /// The JWT's payload lacks a member that `scope` lists as `jwt:NAME`.
     MissingClaim,
+}
+
+/// The reason a caller can be neither identified nor refused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IdentityFailure {
+    /// The JWT verification keys are unavailable.
+    NoKeys,
+    /// The `forward-auth` lookup got no complete response.
+    NoResponse,
+    /// The lookup got a response with this status, and no usable ID.
+    NoId(StatusCode),
 }
 
 /// The way in which a request is malformed or ambiguous.

@@ -6,7 +6,8 @@
 use http::HeaderMap;
 use oncegate_core::{
     idempotency::{
-        NotStored, Overload, PassthroughReason, Policy, Rejection, identity::key::KeyError,
+        IdentityFailure, NotStored, Overload, PassthroughReason, Policy, Rejection,
+        identity::key::KeyError,
     },
     routes::Route,
 };
@@ -35,15 +36,7 @@ pub(super) fn rejection(
         Rejection::CallerUnknown => "the request has no credential that `scope` lists",
         Rejection::SplitCookie => "a cookie that `scope` lists is split into chunks",
         Rejection::CallerUnverified(reason) => detail::invalid_token(*reason),
-        Rejection::IdentityUnavailable => {
-            match (&policy.scope.forward_auth, policy.scope.requires_jwt()) {
-                (None, _) => "the JWT keys are unavailable",
-                (Some(_), false) => descriptors::exhausted_or("the forward-auth request failed"),
-                (Some(_), true) => descriptors::exhausted_or(
-                    "the JWT keys are unavailable, or forward-auth failed",
-                ),
-            }
-        }
+        Rejection::IdentityUnavailable(failure) => identity_unavailable(*failure),
         Rejection::RequestInvalid(reason) => detail::invalid_request(*reason),
         Rejection::OutcomeUnknown { since: Some(_) } => "an earlier attempt may have executed",
         Rejection::OutcomeUnknown { since: None } => "the record is unreadable",
@@ -132,6 +125,21 @@ fn key_invalid(error: KeyError) -> &'static str {
         KeyError::ControlCharacter => "the key has a control character",
         KeyError::Unreadable(_) => "a field of `key.sources` or `when` cannot be read",
         KeyError::NotNormalized => "the body cannot be normalized for `request-hash`",
+    }
+}
+
+pub(crate) fn identity_unavailable(failure: IdentityFailure) -> &'static str {
+    match failure {
+        IdentityFailure::NoKeys => "the JWT keys are unavailable",
+        IdentityFailure::NoResponse => {
+            descriptors::exhausted_or("the forward-auth request got no response, or only a part")
+        }
+        IdentityFailure::NoId(status) => match status.as_u16() {
+            ..300 => "the forward-auth response has no ID at `forward_auth.identity`",
+            300..400 => "the forward-auth request got an unexpected redirect",
+            400..500 => "the forward-auth request got an unexpected 4xx",
+            500.. => "the forward-auth request got a 5xx",
+        },
     }
 }
 

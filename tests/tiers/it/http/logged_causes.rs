@@ -503,6 +503,32 @@ fn each_fault_of_a_token_is_named() {
 }
 
 #[test]
+fn each_failure_of_a_lookup_is_named() {
+    let renamed = Script::on_request(|exchange| exchange.respond(200, &[], br#"{"user":1}"#));
+    let silent = Script::on_request(|exchange| exchange.read_to_end());
+
+    for (upstream, cause) in [
+        (Upstream::start(renamed), "no ID"),
+        (responding(301), "redirect"),
+        (responding(404), "4xx"),
+        (responding(500), "5xx"),
+        (Upstream::start(silent), "no response"),
+    ] {
+        let proxy = builder(&[&upstream])
+            .set("upstream", "response_timeout = '2s'")
+            .defaults("scope = ['forward-auth']")
+            .defaults("forward_auth = { request = 'GET /me', identity = 'json:/id' }")
+            .start();
+
+        let line = logged(&proxy, &Req::pay("k1"));
+
+        assert_eq!(line["problem"], "identity-unavailable");
+        assert_has(&line, "cause", cause);
+        assert_eq!(upstream.requests().len(), 1);
+    }
+}
+
+#[test]
 fn fault_of_a_malformed_request_is_named() {
     let upstream = Upstream::payments();
     let proxy = builder(&[&upstream]).start();
