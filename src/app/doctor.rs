@@ -20,7 +20,7 @@ use crate::{
     runtime::descriptors,
     store::{
         self, Location,
-        checks::{id_settings, unresolved},
+        checks::{encryption, id_settings, unresolved},
         open,
     },
     telemetry::{log::with_sources, timestamp},
@@ -59,6 +59,7 @@ pub(crate) async fn run_checks(settings: &Settings) -> CheckResults {
         let own = settings.id_settings();
         let stored = open::read_settings(&settings.store).await;
         findings.extend(id_settings::diagnose(&own, stored));
+        findings.extend(encryption::diagnose(&settings.store).await);
         findings.extend(open::inspect_address(&settings.store).await);
     }
 

@@ -2,6 +2,7 @@
 //! when a check fails.
 
 pub(super) mod address;
+pub(crate) mod encryption;
 pub(crate) mod health;
 pub(crate) mod id_settings;
 pub(super) mod identity;

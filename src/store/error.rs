@@ -106,6 +106,9 @@ impl StoreError {
             ),
             Self::NotLoaded(LoadError::MemoryLimit) => "`limits.body_memory` is reached",
             Self::NotLoaded(LoadError::Disappeared) => "the record disappeared",
+            Self::Corrupt(error) if error.is_key_mismatch() => {
+                "the record was not written with this instance's `store.encryption_key`"
+            }
             Self::Corrupt(_) => "the record is unreadable",
         }
     }

@@ -30,7 +30,7 @@ use oncegate_core::idempotency::RecordId;
 use parking_lot::Mutex;
 use tokio::{sync::oneshot, time::timeout};
 
-pub(in crate::store) use self::inspect::{inspect, read_settings};
+pub(in crate::store) use self::inspect::{inspect, read_settings, sample_rows};
 use self::{
     clock::StartupTime,
     database::Database,

@@ -4,6 +4,7 @@ use crate::support::{
     admin::{expect_problem, get, id_of, single_record},
     backend::{Backend, each_durable_store},
     client::Req,
+    doctor::{check_status, doctor, row},
     encryption::{KEY, OTHER, assert_unreadable, secret_upstream, with_keys},
     proxy::{Proxy, ProxyBuilder},
 };
@@ -83,7 +84,36 @@ fn unencrypted_record(backend: &Backend) {
     assert_eq!(upstream.executions("k1"), 1);
 }
 
+fn other_key(backend: &Backend) {
+    let upstream = secret_upstream();
+    let builder = backend.proxy(&upstream);
+    let right = with_keys(builder.clone(), &format!("{KEY:?}")).start();
+    right.send(&Req::pay("k1")).assert_executed(201);
+    right.send(&Req::pay("k2")).assert_executed(201);
+
+    let mut proxy = restart_with_keys(&builder, right, &format!("[{OTHER:?}, {KEY:?}]"));
+    let (_, rows) = doctor(&proxy.config.file());
+    assert!(
+        rows.iter().all(|row| row["check"] != "store encryption"),
+        "{rows:?}"
+    );
+
+    for wrong_key in [OTHER, ""] {
+        proxy = restart_with_keys(&builder, proxy, &format!("{wrong_key:?}"));
+
+        assert_unreadable(&proxy, &Req::pay("k1"));
+        let cause = proxy.wait_event("request")["cause"].to_string();
+        assert!(cause.contains("store.encryption_key"), "{cause}");
+
+        let (_, rows) = doctor(&proxy.config.file());
+        assert_eq!(check_status(&rows, "store encryption"), "warn");
+        assert!(row(&rows, "store encryption").contains("cannot decrypt 2 of 2"));
+    }
+    assert_eq!(upstream.executions_total(), 2);
+}
+
 each_durable_store! {
+    log_and_doctor_name_another_encryption_key => other_key;
     operator_reads_the_decrypted_response => show_response;
     records_survive_key_rotation => rotate_keys;
     undecryptable_record_is_neither_replayed_nor_executed => remove_key;

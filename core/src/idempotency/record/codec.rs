@@ -159,6 +159,18 @@ pub enum DecodeError {
     NotEncrypted,
 }
 
+impl DecodeError {
+    /// Returns whether the record's writer had another `store.encryption_key` than its reader.
+    pub fn is_key_mismatch(self) -> bool {
+        match self {
+            Self::MissingKey(_) | Self::NotEncrypted => true,
+            Self::Version(_) | Self::Corrupt(_) | Self::WrongId | Self::DecryptionFailed(_) => {
+                false
+            }
+        }
+    }
+}
+
 /// How the response of a record is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::FromRepr)]
 #[repr(u8)]

@@ -501,7 +501,10 @@ impl<'a> RecordIo<'a> {
     ) -> ProxyError {
         let probe_guard = self.probe_guard.take();
 
-        if let (Rejection::StoreUnavailable, Some(cause)) = (&rejection, self.store_cause) {
+        // An unknown outcome without a time is that of an unreadable record.
+        if let Rejection::StoreUnavailable | Rejection::OutcomeUnknown { since: None } = rejection
+            && let Some(cause) = self.store_cause
+        {
             return ProxyError::RejectedBecause { rejection, cause };
         }
         let Rejection::OutcomeUnknown { .. } = rejection else {

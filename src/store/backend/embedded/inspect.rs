@@ -12,8 +12,10 @@ use std::{
 };
 
 use bytes::Bytes;
+use oncegate_core::idempotency::RecordId;
 
 use super::{
+    clock::{Clock, StartupTime},
     connection::connect_immutable,
     error::{FileError, with_hint},
     files::{
@@ -25,7 +27,10 @@ use super::{
 };
 use crate::{
     BoxError,
-    store::{backend::finding::Finding, checks::usage::format_mib},
+    store::{
+        backend::{Row, Selection, finding::Finding},
+        checks::usage::format_mib,
+    },
     sys,
 };
 
@@ -73,6 +78,25 @@ pub(in crate::store) fn read_settings(path: &Path) -> Result<Option<Bytes>, BoxE
 
     let connection = connect_immutable(path)?;
     Ok(tables::settings(&connection)?)
+}
+
+/// Returns the heads of up to `limit` rows. Those that are only in the write-ahead log are missing.
+pub(in crate::store) fn sample_rows(
+    path: &Path,
+    limit: usize,
+) -> Result<Vec<(RecordId, Row)>, BoxError> {
+    if is_missing_or_empty(path)? {
+        return Ok(Vec::new());
+    }
+
+    let connection = connect_immutable(path)?;
+    let now = Clock::new(StartupTime::current(), Some(tables::clock(&connection)?)).now();
+    let entries = tables::list(&connection, Selection::All, None, limit, now)?;
+
+    let unexpired = entries
+        .into_iter()
+        .filter_map(|entry| Some((entry.id, entry.row?)));
+    Ok(unexpired.collect())
 }
 
 fn unusable_file(path: &Path, error: &FileError) -> Finding {
