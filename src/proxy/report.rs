@@ -157,7 +157,7 @@ fn upstream_notes(upstream: &Upstream) -> Vec<Finding> {
         return notes;
     };
 
-    // The checks then fail whatever the state of the API, and the report has that as a problem.
+    // No check can run then, so the results may be old, and the report has that as a problem.
     if descriptors::are_exhausted() {
         return notes;
     }

@@ -1,8 +1,8 @@
 //! Remembers when the process last ran out of file descriptors.
 //!
 //! No connection can then be opened or accepted, whatever the state of the API and the store. Much
-//! of what follows no longer has the system's error, such as an address that its health check has
-//! marked down. The code that opens sockets therefore reports here, and the log and the report ask.
+//! of what follows no longer has the system's error, such as a request that gives up waiting for
+//! the API. The code that opens sockets therefore reports here, and the log and the report ask.
 //! The store asks too, so that a shortage cannot cause a bypass.
 
 use std::{

@@ -92,7 +92,11 @@ impl Upstream {
 
         let check = match Check::connect(endpoint, &self.settings).await {
             Ok(check) => check,
-            Err(answer) => return record(answer),
+            Err(error) if error.is_local() => {
+                tracing::debug!(address = %endpoint, %error, "skipped a health check");
+                return;
+            }
+            Err(error) => return record(error.into()),
         };
 
         let mut sending = pin!(check.send(uri));
@@ -123,7 +127,7 @@ impl Upstream {
                 Ok(Ok(check)) => timeout_at(deadline, check.send(uri))
                     .await
                     .unwrap_or(CheckAnswer::Slow),
-                Ok(Err(answer)) => answer,
+                Ok(Err(error)) => error.into(),
                 Err(_elapsed) => {
                     CheckAnswer::Unreachable(format!("no connection in {SLOW_AFTER:?}"))
                 }

@@ -114,7 +114,7 @@ impl Check {
     pub(super) async fn connect(
         endpoint: &Endpoint,
         settings: &Settings,
-    ) -> Result<Self, CheckAnswer> {
+    ) -> Result<Self, ConnectError> {
         let mut endpoint = Endpoint::new(&endpoint.target, endpoint.address, settings);
         endpoint.host_override = None;
 

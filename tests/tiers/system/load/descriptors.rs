@@ -140,17 +140,15 @@ fn lookups_name_the_limit() {
 }
 
 #[test]
-fn health_checks_name_the_limit() {
+fn health_check_without_a_descriptor_does_not_count() {
     let upstream = api();
     let config = Proxy::builder(&upstream)
         .set("upstream", "health_uri = '/health'")
-        .set("upstream", "try_duration = '1s'");
+        .set("upstream", "try_duration = '1s'")
+        .env("ONCEGATE_LOG", "debug");
     let (proxy, mut client) = exhausted(&config);
 
-    proxy.wait_log("the failed check", |event| {
-        let answer = event["health_check"].as_str();
-        answer.is_some_and(|answer| answer.contains(CAUSE))
-    });
+    proxy.wait_event("skipped a health check");
     expect_cause(
         &proxy,
         &mut client,
@@ -160,7 +158,10 @@ fn health_checks_name_the_limit() {
 
     proxy.limit_descriptors(1024);
     expect_only_the_limit_in_the_report(&proxy, 1024);
-    assert_eq!(upstream.executions_total(), 1);
+    proxy.send(&Req::pay("new")).assert_executed(201);
+
+    assert_eq!(proxy.log_count("an upstream address is down"), 0);
+    assert_eq!(upstream.executions_total(), 2);
 }
 
 #[test]
