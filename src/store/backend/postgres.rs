@@ -151,16 +151,17 @@ impl PostgresBackend {
         let refusal = server
             .refusal(assume_durable)
             .or_else(|| server.schema_refusal());
-        if refusal.is_some() || server.is_read_only {
+        if let Some(refusal) = refusal {
             // A new connection repeats these checks, and may find another primary.
             self.pool.close_connections();
-        }
-
-        if let Some(refusal) = refusal {
             return Err(StoreError::Refused(Refusal::new(
                 RefusalCause::Unusable,
                 refusal,
             )));
+        }
+
+        if server.is_read_only {
+            self.pool.replace_read_only_connections();
         }
         if let Some(obstacle) = server.write_obstacle() {
             return Err(StoreError::Refused(obstacle));

@@ -51,6 +51,14 @@ impl ConnectError {
         Self { cause, message }
     }
 
+    /// Returns whether the server was reached, but cannot store records, as a standby cannot.
+    pub(super) fn is_failed_check(&self) -> bool {
+        match self.cause {
+            Cause::ReadOnly | Cause::Unusable => true,
+            Cause::Rejected | Cause::TooManyConnections | Cause::Busy | Cause::Unreachable => false,
+        }
+    }
+
     /// Returns whether the failure may end without a change of configuration.
     pub(super) fn is_transient(&self) -> bool {
         match self.cause {

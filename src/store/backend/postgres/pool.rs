@@ -4,7 +4,7 @@ mod session;
 
 use std::{
     sync::atomic::{AtomicU64, Ordering::Relaxed},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use deadpool::{
@@ -41,6 +41,9 @@ const SERIALIZATION_FAILURE_OR_DEADLOCK: &str = "40";
 const MISSING_OBJECT_OR_PRIVILEGE: &str = "42";
 const INSUFFICIENT_RESOURCES: &str = "53";
 
+/// How often new connections look for a writable server. Each login starts a server process.
+const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
+
 /// The parameters of a statement. Giving their types saves the round trip that would prepare it.
 pub(super) type Params<'a> = [(&'a (dyn ToSql + Sync), Type)];
 
@@ -50,6 +53,8 @@ pub(super) type Params<'a> = [(&'a (dyn ToSql + Sync), Type)];
 struct Problems {
     /// The error of the latest attempt to connect, or `None` if it succeeded.
     connect_error: Option<ConnectError>,
+    /// When connections were last given up because they could not write.
+    unwritable_at: Option<Instant>,
     /// Whether the server of the latest connection could lose records in a failover.
     has_failover_risk: bool,
     failure_log: LogLimiter<10>,
@@ -67,7 +72,25 @@ impl Problems {
             }
         }
 
+        if error.is_some_and(ConnectError::is_failed_check) {
+            self.unwritable_at = Some(Instant::now());
+        }
         self.connect_error = error.cloned();
+    }
+
+    fn was_just_unwritable(&self) -> bool {
+        self.unwritable_at
+            .is_some_and(|time| time.elapsed() < RECONNECT_INTERVAL)
+    }
+
+    /// Repeats the error of a recent attempt to connect that found no writable server.
+    fn check_may_connect(&self) -> Result<(), ConnectError> {
+        match &self.connect_error {
+            Some(error) if error.is_failed_check() && self.was_just_unwritable() => {
+                Err(error.clone())
+            }
+            Some(_) | None => Ok(()),
+        }
     }
 }
 
@@ -92,6 +115,8 @@ impl managed::Manager for Manager {
     type Error = ConnectError;
 
     async fn create(&self) -> Result<PooledConnection, ConnectError> {
+        self.problems.lock().check_may_connect()?;
+
         // The future is boxed, so that it does not enlarge that of every checkout.
         let connected = Box::pin(self.connector.connect(Schema::Create)).await;
 
@@ -253,12 +278,23 @@ impl Pool {
         }
 
         if code == SqlState::READ_ONLY_SQL_TRANSACTION.code() {
-            // A new connection may be able to write, because the server may have been demoted, or
-            // only this session may be read-only.
-            self.close_connections();
+            self.replace_read_only_connections();
         }
         self.log_failure(message);
         error
+    }
+
+    /// Closes the connections, at most once per [`RECONNECT_INTERVAL`]. A new one may be able to
+    /// write, because the server may have been demoted, or only a session may be read-only.
+    pub(super) fn replace_read_only_connections(&self) {
+        let mut problems = self.manager().problems.lock();
+        if problems.was_just_unwritable() {
+            return;
+        }
+        problems.unwritable_at = Some(Instant::now());
+        drop(problems);
+
+        self.close_connections();
     }
 
     /// Closes the idle connections, and keeps those in use from being used again.

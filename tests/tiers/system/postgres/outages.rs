@@ -1,6 +1,8 @@
 //! While PostgreSQL cannot store a claim, new keys get 503. Afterwards, running executions store
 //! their outcomes and service resumes.
 
+use std::time::Instant;
+
 use super::{expect_service, expect_unavailable, proxy};
 use crate::support::{
     client::{Req, parallel},
@@ -50,6 +52,41 @@ fn read_only_database() {
     survives(set, |postgres| {
         drop(postgres.sql("ALTER DATABASE app RESET ALL"))
     });
+}
+
+#[test]
+fn read_only_database_gets_new_sessions_once_a_second() {
+    for (options, replay_status) in [("", 201), ("?target_session_attrs=read-write", 503)] {
+        let (postgres, upstream) = (PostgresServer::start(), Upstream::payments());
+        let count_sessions = || -> u64 {
+            let query = "SELECT sessions FROM pg_stat_database WHERE datname = 'app'";
+            postgres.sql(query).parse().unwrap()
+        };
+        let proxy = proxy(&upstream, &format!("{}{options}", postgres.url()))
+            .set("store", "timeout = '5s'")
+            .defaults("store_down = 'bypass'")
+            .start();
+        expect_service(&proxy, &upstream, "old");
+
+        postgres.sql("ALTER DATABASE app SET default_transaction_read_only = on");
+        postgres.terminate_sessions();
+        proxy.wait_not_ready();
+
+        let (started, before) = (Instant::now(), count_sessions());
+        for number in 0..100 {
+            expect_unavailable(&proxy, &upstream, &format!("k{number}"));
+            assert_eq!(proxy.send(&Req::pay("old")).status, replay_status);
+        }
+
+        // Periodic checks can need connections beside that of the requests.
+        let sessions = count_sessions() - before;
+        let allowed = 4 * (started.elapsed().as_secs() + 2);
+        assert!(sessions <= allowed, "{sessions} > {allowed}");
+
+        postgres.sql("ALTER DATABASE app RESET ALL");
+        expect_service(&proxy, &upstream, "new");
+        assert_eq!(upstream.executions_total(), 2);
+    }
 }
 
 #[test]
