@@ -16,6 +16,10 @@ use crate::{
 
 const FIRST_KEY: &str = "first-key";
 
+fn printed_code() -> String {
+    code_blocks("docs/guides/write-a-client.md", "js").concat()
+}
+
 /// A customer with one order.
 struct Customer {
     client: Client,
@@ -44,7 +48,7 @@ impl Customer {
     fn submit(&self, mut call: Value) -> String {
         call["url"] = json!(self.url);
         call["key"] = json!(FIRST_KEY);
-        call["recipe"] = json!(code_blocks("docs/guides/write-a-client.md", "js").concat());
+        call["recipe"] = json!(printed_code());
         self.client.pay(&call)
     }
 }
@@ -115,23 +119,51 @@ fn double_click_on_a_declined_card_makes_one_new_key() {
 }
 
 #[test]
-fn two_tabs_that_get_the_same_refusal_pay_once() {
+fn two_devices_that_get_the_same_refusal_pay_once() {
     let api = start_api();
     let proxy = Proxy::builder(&api).start();
     let customer = Customer::of(&proxy);
 
-    for (tab, card, expected) in [
+    for (device, card, expected) in [
         (1, "declined", "402 executed for declined, new keys: 1"),
         (1, "valid", "201 executed for valid, new keys: 0"),
         (2, "declined", "402 replayed for declined, new keys: 1"),
         (2, "valid", "201 replayed for valid, new keys: 0"),
     ] {
         assert_eq!(
-            customer.submit(json!({ "tab": tab, "card": card })),
+            customer.submit(json!({ "device": device, "card": card })),
             expected
         );
     }
     assert_eq!(api.executions_total(), 1);
+}
+
+/// Runs random checkouts in two tabs, and returns the kinds of fault that they had.
+fn faults_in_two_tabs(api: &Upstream, mut call: Value) -> String {
+    let proxy = Proxy::builder(api).start();
+    call["url"] = json!(format!("http://127.0.0.1:{}", proxy.port()));
+
+    Client::node("two tabs").pay(&call)
+}
+
+#[test]
+fn random_checkouts_in_two_tabs_are_each_paid_once() {
+    let api = start_api();
+
+    let faults = faults_in_two_tabs(&api, json!({ "recipe": printed_code(), "orders": 150 }));
+
+    assert_eq!(faults, "no fault");
+    assert_eq!(api.executions_total(), 150);
+}
+
+#[test]
+fn random_checkouts_expose_tabs_with_their_own_copies_and_random_keys() {
+    let recipe = printed_code().replace("`r-${key}`", "`r-${Math.random()}`");
+    let call = json!({ "recipe": recipe, "orders": 100, "usesCopies": true });
+
+    let faults = faults_in_two_tabs(&start_api(), call);
+
+    assert_eq!(faults, "paid twice, refused although paid, stuck");
 }
 
 #[test]
@@ -183,11 +215,11 @@ fn key_is_kept_after_not_executed() {
 fn key_is_kept_after_key_reused() {
     let api = start_api();
     let proxy = Proxy::builder(&api).start();
-    let from_another_tab = Req::post("/payments")
+    let from_another_device = Req::post("/payments")
         .auth("alice")
         .key(FIRST_KEY)
         .body(r#"{"card": "valid"}"#);
-    proxy.send(&from_another_tab).assert_executed(201);
+    proxy.send(&from_another_device).assert_executed(201);
 
     let result = Customer::of(&proxy).pay("another");
 

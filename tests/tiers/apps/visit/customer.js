@@ -90,11 +90,11 @@ class Customer {
   /** Submits the form of `order`, with any `edits`, and returns what the page then tells the customer. */
   async pay(order, edits) {
     const form = { order_id: order.id, postcode: "10115", card: "good", ...edits };
-    const options = { save() {}, hadNoEffect: refusedField };
+    const options = { load: () => order, save: (changed) => Object.assign(order, changed), hadNoEffect: refusedField };
 
     let response, answered;
     try {
-      ({ response, answered } = await this.#submitOrder("/api/payments", null, order, form, options));
+      ({ response, answered } = await this.#submitOrder("/api/payments", null, form, options));
     } catch (error) {
       return error.message.split(";")[0];
     }

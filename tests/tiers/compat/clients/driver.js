@@ -38,15 +38,15 @@ async function documentedFetch({ url, token, key, amount, recipe }) {
   }
 }
 
-/** Each browser tab's copy of this process's one order. */
+/** Each device's stored copy of this process's one order. */
 const orders = {};
 
 /**
- * Submits the order of `tab` with the documented `submitOrder`, `clicks` times at once. With `isLost`, every
+ * Submits the order of `device` with the documented `submitOrder`, `clicks` times at once. With `isLost`, every
  * response is lost. Every error except "already paid" counts as harmless, so that only the function's own checks keep
  * the key.
  */
-async function documentedOrder({ url, key, card, tab = 1, clicks = 1, isLost, recipe }) {
+async function documentedOrder({ url, key, card, device = 1, clicks = 1, isLost, recipe }) {
   const loseResponse = async (...request) => {
     await fetch(...request);
     throw new TypeError("fetch failed");
@@ -56,10 +56,18 @@ async function documentedOrder({ url, key, card, tab = 1, clicks = 1, isLost, re
     isLost ? loseResponse : fetch,
   );
 
-  const order = (orders[tab] ??= { key, sent: [] });
-  const savedKeys = new Set([order.key]);
-  const shop = { save: ({ key }) => savedKeys.add(key), hadNoEffect: ({ code }) => code !== "already_paid" };
-  const click = () => submitOrder(`${url}/payments`, "alice", order, { card }, shop);
+  orders[device] ??= { key, sent: [] };
+  const savedKeys = new Set([orders[device].key]);
+  const shop = {
+    load: () => orders[device],
+    save(order) {
+      orders[device] = order;
+      savedKeys.add(order.key);
+    },
+    hadNoEffect: ({ code }) => code !== "already_paid",
+  };
+
+  const click = () => submitOrder(`${url}/payments`, "alice", { card }, shop);
   try {
     const [{ response, answered }] = await Promise.all(Array.from({ length: clicks }, click));
     const status = response.headers.get("Idempotency-Status");
@@ -101,6 +109,7 @@ const CLIENTS = {
   "Apollo Client": (call) => require("../apollo/client")(call),
   "Node.js": (call) => documentedFetch({ key: randomUUID(), ...call }),
   order: documentedOrder,
+  "two tabs": require("./two_tabs"),
   Chromium: (call) => inPage(documentedFetch, { key: randomUUID(), ...call }),
   fetch: (call) => inPage(singleFetch, call),
 };
