@@ -48,7 +48,9 @@ impl Customer {
     fn submit(&self, mut call: Value) -> String {
         call["url"] = json!(self.url);
         call["key"] = json!(FIRST_KEY);
-        call["recipe"] = json!(printed_code());
+        if call["recipe"].is_null() {
+            call["recipe"] = json!(printed_code());
+        }
         self.client.pay(&call)
     }
 }
@@ -242,4 +244,33 @@ fn key_is_kept_after_response_not_stored() {
 
     assert_eq!(customer.pay("valid"), "409 executed for valid, new keys: 0");
     assert_eq!(api.executions_total(), 1);
+}
+
+#[test]
+fn charge_that_ends_in_500_is_made_once_at_each_step_of_the_rollout() {
+    let without_retries = printed_code().replace("attempts = 8", "attempts = 1");
+
+    for (mode, recipe, expected) in [
+        (
+            "mode = 'shadow'",
+            without_retries,
+            "outcome unknown, new keys: 0",
+        ),
+        (
+            "mode = 'enforce'",
+            printed_code(),
+            "500 executed for valid, new keys: 0",
+        ),
+    ] {
+        let api = Upstream::start(Script::on_request(|exchange| {
+            exchange.execute();
+            refuse(exchange, 500, "crash");
+        }));
+        let proxy = Proxy::builder(&api).defaults(mode).start();
+
+        let result = Customer::of(&proxy).submit(json!({ "card": "valid", "recipe": recipe }));
+
+        assert_eq!(result, expected);
+        assert_eq!(api.executions_total(), 1);
+    }
 }

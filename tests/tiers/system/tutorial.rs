@@ -18,6 +18,7 @@ use crate::support::{
     postgres::PostgresServer,
     proxy::{binary, without_settings},
     repo::{code_blocks, read_repo_file, repo_root},
+    upstream::{Script, Upstream},
 };
 
 const END_OF_OUTPUT: &str = "end of the command's output";
@@ -366,4 +367,25 @@ fn probe_guide_recovers_after_no_answer() {
     let mut terminal = Terminal::open();
     terminal.follow(example.split("\n## ").next().unwrap());
     terminal.expect_payments(1);
+}
+
+#[test]
+fn tutorials_client_does_not_retry_in_shadow_mode() {
+    let api = Upstream::start(Script::on_request(|exchange| {
+        if exchange.request.target != "/api/payments" {
+            return exchange.respond(200, &[], br#"{"id": 1}"#);
+        }
+        exchange.execute();
+        exchange.respond(500, &[], b"");
+    }));
+    let mut terminal = Terminal::open();
+    terminal.api_url = api.url();
+
+    // These blocks create the file, start oncegate and write the client.
+    for commands in &code_blocks("docs/tutorial.md", "sh")[..3] {
+        terminal.follow(&format!("```sh\n{commands}```"));
+    }
+    terminal.expect("./pay alice k1 A-1 || echo failed", "failed");
+
+    assert_eq!(api.executions_total(), 1);
 }
