@@ -71,7 +71,9 @@ class Payments(BaseHTTPRequestHandler):
             return self.respond(200, {"status": "ok"})
         if path == "/me":
             user = USERS.get(self.headers.get("Authorization"))
-            return self.respond(200, {"id": user}) if user else self.respond(401, {"error": "not logged in"})
+            status, document = (200, {"id": user}) if user else (401, {"error": "not logged in"})
+            # A cache would give one user's ID to the next.
+            return self.respond(status, document, {"Cache-Control": "no-store"})
         if path not in PATHS:
             return self.respond(404, {"error": "no such resource"})
         with LOCK:

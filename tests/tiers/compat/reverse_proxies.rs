@@ -8,6 +8,7 @@ use crate::{
     server::Server,
     support::{
         client::{HOST, Req},
+        example_api::start_example_api,
         http1::Address,
         port::ReservedPort,
         proxy::ProxyBuilder,
@@ -505,5 +506,34 @@ fn nginx_of_the_deployment_guide_replaces_forged_headers_and_skips_a_stopped_ins
     assert_eq!(received.header("host"), Some("shop.test"));
     for (name, value) in forwarded {
         assert_eq!(received.header(name), value, "{name}");
+    }
+}
+
+#[test]
+fn example_api_keeps_a_cache_from_giving_alice_the_id_of_bob() {
+    for (control, payments) in [("", 2), ("proxy_ignore_headers Cache-Control;", 1)] {
+        let (_api, url) = start_example_api();
+        let cache = ReverseProxy::start(|dir, address| {
+            let site = format!(
+                "proxy_cache_path {}/cache keys_zone=all:1m;
+                 proxy_cache all; proxy_cache_valid 1m; {control}
+                 server {{ listen {address}; location / {{ proxy_pass {url}; }} }}",
+                dir.display()
+            );
+            tools::nginx(dir, &site)
+        });
+        let proxy = cache
+            .oncegate()
+            .defaults("scope = ['forward-auth']")
+            .defaults("forward_auth = { request = 'GET /me', identity = 'json:/id' }")
+            .start();
+
+        for user in ["bob", "alice", "alice-refreshed"] {
+            let payment = Req::post("/api/payments").auth(user).key("k1");
+            assert_eq!(proxy.send(&payment.body(r#"{"amount": 1}"#)).status, 201);
+        }
+
+        let ledger = proxy.send(&Req::get("/api/payments")).json();
+        assert_eq!(ledger["count"], payments, "{control}");
     }
 }
