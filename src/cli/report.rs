@@ -222,7 +222,7 @@ fn duplicates_text(stats: &ShadowStats) -> String {
 fn reason_hint(reason: &str) -> &'static str {
     match reason {
         "key-reused" => " (same key, different request)",
-        "key-missing" => " (key.required)",
+        "key-missing" => " (key.required; for a browser's form, see docs/guides/html-forms.md)",
         "caller-unknown" => " (no credential listed in `scope`, or an invalid token)",
         "caller-changed" => " (key first used with a different credential or tenant header)",
         "outcome-unknown" => " (the original may or may not have executed)",
