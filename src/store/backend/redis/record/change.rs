@@ -11,7 +11,7 @@ use std::sync::LazyLock;
 use oncegate_core::idempotency::{
     ClaimToken, RecordId, RecordPhase, protocol::swap::Predicate, record::codec,
 };
-use redis::{ToRedisArgs, Value};
+use redis::{RedisWrite, ToRedisArgs, Value};
 
 use super::{RecordKey, WrittenOn, to_row};
 use crate::store::{
@@ -76,13 +76,14 @@ impl RecordKey<'_> {
         }
 
         let leaves_tombstone = change.kind.leaves_tombstone();
-        let arguments = (
-            self.predicate_arguments(when),
+        let arguments = WriteArguments {
+            id: &self.id,
+            when,
             row,
             retention_ms,
-            self.tombstone_key(),
+            tombstone_key: self.tombstone_key(),
             leaves_tombstone,
-        );
+        };
         let mut replies = Box::pin(WRITE.run(sender, &self.name, &arguments)).await?;
         let written = parse_written(&self.id, replies.take_last()?)?;
 
@@ -95,26 +96,6 @@ impl RecordKey<'_> {
             written,
             conns: replies.conns,
         })
-    }
-
-    /// Returns the first four arguments of `write.lua`, which are the condition of the write.
-    fn predicate_arguments(&self, when: &Predicate) -> impl ToRedisArgs {
-        let phase_names: Vec<&str> = when.phases.iter().map(<&str>::from).collect();
-
-        // The write may require that the outcome has been unknown for some time. For the script, 0
-        // means no such minimum, but `millis` would round a zero duration up to 1.
-        let min_unknown_ms = if when.min_unknown_for.is_zero() {
-            0
-        } else {
-            codec::millis(when.min_unknown_for)
-        };
-
-        let phases = phase_names.join(",");
-        let token = token_bytes(when);
-        // Each row holds the first bytes of its record's ID. The script refuses a stored row whose
-        // bytes differ from these.
-        let id_prefix = codec::id_prefix(&self.id);
-        (phases, token, id_prefix, min_unknown_ms)
     }
 
     /// Deletes the value if it still has `expected_head`.
@@ -131,6 +112,44 @@ impl RecordKey<'_> {
             .run(self.sender(), &self.name, &expected_head)
             .await?;
         parse_written(&self.id, replies.take_last()?)
+    }
+}
+
+/// The arguments of `write.lua`.
+struct WriteArguments<'a> {
+    id: &'a RecordId,
+    when: &'a Predicate,
+    row: &'a [u8],
+    retention_ms: u64,
+    tombstone_key: String,
+    leaves_tombstone: bool,
+}
+
+impl ToRedisArgs for WriteArguments<'_> {
+    fn write_redis_args<W: ?Sized + RedisWrite>(&self, out: &mut W) {
+        let phases: Vec<&str> = self.when.phases.iter().map(<&str>::from).collect();
+        let token = token_bytes(self.when);
+        // Each row holds the first bytes of its record's ID. The script refuses a stored row whose
+        // bytes differ from these.
+        let id_prefix = codec::id_prefix(self.id);
+
+        // The write may require that the outcome has been unknown for some time. For the script, 0
+        // means no such minimum, but `millis` would round a zero duration up to 1.
+        let min_unknown_ms = if self.when.min_unknown_for.is_zero() {
+            0
+        } else {
+            codec::millis(self.when.min_unknown_for)
+        };
+
+        // The script reads them from `ARGV` in this order, and by these names.
+        phases.join(",").write_redis_args(out);
+        token.write_redis_args(out);
+        id_prefix.write_redis_args(out);
+        min_unknown_ms.write_redis_args(out);
+        self.row.write_redis_args(out);
+        self.retention_ms.write_redis_args(out);
+        self.tombstone_key.write_redis_args(out);
+        self.leaves_tombstone.write_redis_args(out);
     }
 }
 
