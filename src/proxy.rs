@@ -341,7 +341,7 @@ impl Proxy {
         self.config.store(Arc::new(config));
     }
 
-    /// Logs a tag for each compared part of a request. At `info`, none is computed.
+    /// Logs a checksum for each compared part of a request. At `info`, none is computed.
     fn log_parts(
         &self,
         route: &Route,
@@ -359,7 +359,8 @@ impl Proxy {
         };
 
         tracing::debug!(
-            record_id = %claim.id, route = %route.name, parts = parts().tags(&self.parts_key),
+            record_id = %claim.id, route = %route.name,
+            parts = parts().checksums(&self.parts_key),
             "identified the request"
         );
     }

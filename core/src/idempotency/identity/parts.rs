@@ -1,7 +1,7 @@
-//! Short tags for the compared parts of a request, so that two log lines show what differed.
+//! Short checksums for the compared parts of a request, so that two log lines show what differed.
 //!
-//! A tag is an HMAC, so a reader of the log cannot test guesses of a value. It covers the record
-//! ID, so requests with another key or caller do not reveal which value has which tag.
+//! A checksum is an HMAC, so a reader of the log cannot test guesses of a value. It covers the
+//! record ID, so requests with another key or caller do not reveal which value has which checksum.
 
 use http::{HeaderName, header};
 
@@ -16,14 +16,14 @@ use crate::idempotency::{RequestHead, message::request::normalize_authority, pol
 
 const DOMAIN: &str = "oncegate/logged-part/v1";
 
-const TAG_BYTES: usize = 2;
+const CHECKSUM_BYTES: usize = 2;
 
 /// The limit on headers that are compared only because of a name that the client has chosen.
 const MAX_CHOSEN_NAMES: usize = 8;
 
 const MAX_NAME_BYTES: usize = 64;
 
-/// The HMAC key of the tags. Unlike a [`HashKey`], it is never absent.
+/// The HMAC key of the checksums. Unlike a [`HashKey`], it is never absent.
 pub struct PartsKey(HashKey);
 
 impl PartsKey {
@@ -55,31 +55,31 @@ pub struct ComparedParts<'a> {
 impl ComparedParts<'_> {
     /// Returns a text such as `request=1a2b host=… path=… query=… content-type=… caller=…`,
     /// followed by the other compared headers that the request has.
-    pub fn tags(&self, key: &PartsKey) -> String {
+    pub fn checksums(&self, key: &PartsKey) -> String {
         let host = normalize_authority(self.head.authority);
         let (path, query) = split_target(self.head.target);
 
         let mut content_type = Digest::new(DOMAIN);
         ContentType::from_headers(self.head.headers).hash_into(&mut content_type);
 
-        let mut tags = vec![
-            self.tag(key, "request", Some(&self.fingerprint.0)),
-            self.tag(key, "host", Some(host.as_bytes())),
-            self.tag(key, "path", Some(path.as_bytes())),
-            self.tag(key, "query", query),
-            self.tag(key, "content-type", Some(&content_type.finish())),
-            self.tag(key, "caller", Some(&self.caller.0)),
+        let mut checksums = vec![
+            self.checksum(key, "request", Some(&self.fingerprint.0)),
+            self.checksum(key, "host", Some(host.as_bytes())),
+            self.checksum(key, "path", Some(path.as_bytes())),
+            self.checksum(key, "query", query),
+            self.checksum(key, "content-type", Some(&content_type.finish())),
+            self.checksum(key, "caller", Some(&self.caller.0)),
         ];
         if self.policy.scope.caller_headers.compares_cookies && self.key.is_request_hash() {
-            tags.push(self.tag(key, "cookie", all_cookies(self.head.headers).as_deref()));
+            checksums.push(self.checksum(key, "cookie", all_cookies(self.head.headers).as_deref()));
         }
         for name in self.header_names() {
-            tags.push(self.tag(key, name.as_str(), Some(&self.hash_header(name))));
+            checksums.push(self.checksum(key, name.as_str(), Some(&self.hash_header(name))));
         }
-        tags.join(" ")
+        checksums.join(" ")
     }
 
-    fn tag(&self, key: &PartsKey, name: &str, value: Option<&[u8]>) -> String {
+    fn checksum(&self, key: &PartsKey, name: &str, value: Option<&[u8]>) -> String {
         let mut digest = Digest::new(DOMAIN);
         digest
             .part(&self.id.0)
@@ -87,7 +87,10 @@ impl ComparedParts<'_> {
             .optional(value);
 
         let mac = key.0.apply(DOMAIN, digest.finish());
-        format!("{name:.MAX_NAME_BYTES$}={}", hex::encode(&mac[..TAG_BYTES]))
+        format!(
+            "{name:.MAX_NAME_BYTES$}={}",
+            hex::encode(&mac[..CHECKSUM_BYTES])
+        )
     }
 
     /// Returns the headers that the configuration names, and then the first of the others.
@@ -134,8 +137,8 @@ mod tests {
     use super::*;
     use crate::idempotency::samples;
 
-    /// Returns the tags of a request in which each of the headers `names` has `value`.
-    fn tags(names: &[&str], value: &str) -> Vec<String> {
+    /// Returns the checksums of a request in which each of the headers `names` has `value`.
+    fn checksums(names: &[&str], value: &str) -> Vec<String> {
         let mut policy = samples::policy();
         policy.fingerprint.headers = vec!["x-version".parse().unwrap()];
         policy.scope.caller_headers.include = vec!["x-ledger".parse().unwrap()];
@@ -160,12 +163,12 @@ mod tests {
             caller: claim.caller,
         };
 
-        let text = parts.tags(&PartsKey::new(&HashKey::PLAIN, [7; 32]));
+        let text = parts.checksums(&PartsKey::new(&HashKey::PLAIN, [7; 32]));
         text.split(' ').map(str::to_owned).collect()
     }
 
     #[test]
-    fn only_the_tag_of_a_compared_header_changes_with_its_value() {
+    fn only_the_checksum_of_a_compared_header_changes_with_its_value() {
         for (name, is_compared) in [
             ("content-type", true),
             ("content-encoding", true),
@@ -176,12 +179,15 @@ mod tests {
             ("accept", false),
             ("cookie", false),
         ] {
-            let first = tags(&[name], "a");
-            let mut changed = tags(&[name], "b");
-            changed.retain(|tag| !first.contains(tag));
+            let first = checksums(&[name], "a");
+            let mut changed = checksums(&[name], "b");
+            changed.retain(|checksum| !first.contains(checksum));
 
             assert_eq!(changed.len(), usize::from(is_compared), "{name}");
-            assert!(changed.iter().all(|tag| tag.starts_with(name)), "{name}");
+            assert!(
+                changed.iter().all(|checksum| checksum.starts_with(name)),
+                "{name}"
+            );
         }
     }
 
@@ -191,7 +197,7 @@ mod tests {
         let mut names = vec!["x-ledger", "x-version"];
         names.extend(chosen.iter().map(String::as_str));
 
-        let text = tags(&names, "a").join(" ");
+        let text = checksums(&names, "a").join(" ");
 
         assert_eq!(text.matches("-token=").count(), 8);
         assert!(text.contains("x-ledger=") && text.contains("x-version="));

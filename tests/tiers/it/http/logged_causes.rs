@@ -77,7 +77,7 @@ fn assert_one_warning(proxy: Proxy, line: &Value, upstream: &Upstream, error: &s
     assert_has(&warning, "error", error);
 }
 
-/// Sends `request`, and returns each `NAME=TAG` of its `parts`.
+/// Sends `request`, and returns each `NAME=CHECKSUM` of its `parts`.
 fn parts(proxy: &Proxy, request: &Req) -> Vec<String> {
     let id = &logged(proxy, request)["record_id"];
     let line = events(proxy)
