@@ -297,13 +297,13 @@ impl<'s> Explainer<'s, '_> {
         );
         let (caller, record_id) =
             identified.map_err(|error| request.cancel.on_unidentified(error.into()))?;
+        let intent = request.cancel.intent(policy, key, &caller)?;
 
         let limit = policy.max_request_body;
         if request.body.len() as u64 > limit {
             return Err(Rejection::RequestTooLarge { limit });
         }
 
-        let intent = request.cancel.intent(policy, key, &caller)?;
         Ok(Operation {
             caller,
             record_id,

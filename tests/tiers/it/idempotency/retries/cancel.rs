@@ -694,3 +694,22 @@ fn explain_predicts_the_answer() {
         assert!(refused.contains("400 cancel-unsupported"), "{refused}");
     }
 }
+
+#[test]
+fn explain_and_proxy_agree_on_an_oversized_cancellation() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream)
+        .defaults("max_request_body = '4B'")
+        .start();
+
+    let response = proxy.send(&cancel(Req::pay("k1").body("12345")));
+    response.assert_problem(400, "cancel-unsupported", "not-executed");
+    assert_eq!(upstream.executions_total(), 0);
+
+    let mut args = vec!["explain", "POST", "/pay", "-d", "12345"];
+    args.extend(["-H", "Authorization: Bearer a"]);
+    args.extend(["-H", "Idempotency-Key: k1"]);
+    args.extend(["-H", "Idempotency-Cancel: true"]);
+    let predicted = expect_success(run_cli_in(proxy.config.dir(), &args));
+    assert!(predicted.contains("400 cancel-unsupported"), "{predicted}");
+}
