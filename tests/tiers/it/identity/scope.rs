@@ -166,7 +166,7 @@ fn visitor_is_not_told_to_add_a_cookie_that_the_scope_lists() {
         response.assert_problem(400, "caller-unknown", "not-executed");
         let text = response.text();
         assert!(text.contains(remedy), "{text}");
-        assert!(!text.contains("must add"), "{text}");
+        assert!(!text.contains("scope"), "{text}");
     }
     assert_eq!(upstream.executions_total(), 0);
 }
