@@ -8,7 +8,7 @@ use crate::support::{
     client::{HOST, Req, Response},
     encryption::CANARY_KEY,
     http1::{DEADLINE, find},
-    proxy::{ADMIN_TOKEN, ProxyBuilder, binary},
+    proxy::{ADMIN_TOKEN, ProxyBuilder, binary, run_command},
     upstream::{Script, Upstream},
 };
 
@@ -112,9 +112,9 @@ fn unkeyed_hashes(builder: &ProxyBuilder) -> [Vec<u8>; 2] {
         .args(arguments)
         .args(headers.iter().flat_map(|line| ["-H", line]))
         .args(["-d", BODY_0]);
-    let output = command.output().unwrap();
+    let report = run_command(&mut command).stdout;
     fs::remove_file(&file).unwrap();
-    let report = String::from_utf8(output.stdout).unwrap();
+
     ["record ID", "fingerprint"].map(|name| {
         let line = report
             .lines()

@@ -3,13 +3,13 @@
 use std::{
     io::{BufRead, BufReader, Read, Write},
     process::{Child, ChildStdout, Command, Stdio},
-    thread,
 };
 
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::{
     http1::Address,
+    panics::CheckedStderr,
     proxy::{binary, without_settings},
 };
 
@@ -19,6 +19,7 @@ pub struct Drill {
     pub address: Address,
     child: Child,
     stdout: BufReader<ChildStdout>,
+    _stderr: CheckedStderr,
 }
 
 impl Drill {
@@ -46,21 +47,13 @@ impl Drill {
     }
 
     pub fn spawn(command: &mut Command) -> Self {
+        let stderr = CheckedStderr::new();
         let mut child = command
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
+            .stderr(stderr.stdio())
             .spawn()
             .unwrap();
-
-        // The test harness captures `eprintln!`, and shows it only if the test fails.
-        let stderr = BufReader::new(child.stderr.take().unwrap());
-        thread::spawn(move || {
-            for line in stderr.lines().map_while(Result::ok) {
-                eprintln!("{line}");
-            }
-        });
-
         let mut stdout = BufReader::new(child.stdout.take().unwrap());
 
         let mut banner = String::new();
@@ -72,6 +65,7 @@ impl Drill {
             address: Address::Tcp(url.trim_start_matches("http://").parse().unwrap()),
             child,
             stdout,
+            _stderr: stderr,
         }
     }
 

@@ -4,7 +4,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use crate::proxy::{ADMIN_TOKEN, CliOutput, Proxy, binary, run_cli, without_settings};
+use crate::proxy::{ADMIN_TOKEN, CliOutput, Proxy, binary, run_cli, run_command, without_settings};
 
 /// Runs `oncegate keys` with the proxy's admin address and token.
 pub fn keys(proxy: &Proxy, args: &[&str]) -> CliOutput {
@@ -91,18 +91,12 @@ pub fn run_shell(proxy: &Proxy, commands: &str) -> CliOutput {
     std::fs::write(&config, format!("admin.listen = {address:?}")).unwrap();
 
     let script = format!("oncegate() {{ \"$BINARY\" \"$@\"; }}\n{commands}");
-    let output = without_settings(&mut Command::new("sh"))
-        .args(["-ec", &script])
-        .current_dir(proxy.config.dir())
-        .env("BINARY", binary())
-        .env("ONCEGATE_CONFIG", config)
-        .env("ONCEGATE_ADMIN_TOKEN", ADMIN_TOKEN)
-        .output()
-        .unwrap();
-
-    CliOutput {
-        code: output.status.code().unwrap(),
-        stdout: String::from_utf8(output.stdout).unwrap(),
-        stderr: String::from_utf8(output.stderr).unwrap(),
-    }
+    run_command(
+        without_settings(&mut Command::new("sh"))
+            .args(["-ec", &script])
+            .current_dir(proxy.config.dir())
+            .env("BINARY", binary())
+            .env("ONCEGATE_CONFIG", config)
+            .env("ONCEGATE_ADMIN_TOKEN", ADMIN_TOKEN),
+    )
 }

@@ -1,11 +1,14 @@
-//! Fails a test if a task in its own process panics. Tokio catches such a panic, so a failed
-//! assertion in a task that nobody awaits would otherwise go unnoticed.
+//! Fails a test if a task panics, in its own process or in a child. Tokio catches such a panic, so
+//! a failed assertion in a task that nobody awaits would otherwise go unnoticed.
 
 use std::{
-    panic,
+    fs, panic,
+    process::Stdio,
     sync::{Mutex, Once},
     thread,
 };
+
+use tempfile::NamedTempFile;
 
 /// The name of the thread of each panic so far. The test harness names a thread after its test.
 static PANICKED: Mutex<Vec<String>> = Mutex::new(Vec::new());
@@ -56,4 +59,36 @@ impl Drop for PanicCheck {
 
 fn current_thread_name() -> String {
     thread::current().name().unwrap_or_default().to_owned()
+}
+
+/// Fails if the output of a child process reports a panic.
+#[track_caller]
+pub fn assert_no_panic(output: &str) {
+    assert!(!output.contains(" panicked"), "{output}");
+}
+
+/// Collects the standard error of a child process. Panics when dropped, if the child has panicked.
+pub struct CheckedStderr(NamedTempFile);
+
+impl CheckedStderr {
+    pub fn new() -> Self {
+        Self(NamedTempFile::new().unwrap())
+    }
+
+    pub fn stdio(&self) -> Stdio {
+        self.0.as_file().try_clone().unwrap().into()
+    }
+}
+
+impl Drop for CheckedStderr {
+    fn drop(&mut self) {
+        let bytes = fs::read(&self.0).unwrap();
+        let text = String::from_utf8_lossy(&bytes);
+
+        // The test harness captures `eprint!`, and shows it only if the test fails.
+        eprint!("{text}");
+        if !thread::panicking() {
+            assert_no_panic(&text);
+        }
+    }
 }

@@ -4,7 +4,7 @@
 //! and a failing test prints the whole log.
 
 use std::{
-    io::{BufRead, BufReader, Read},
+    io::{BufRead, BufReader},
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Stdio},
     sync::Arc,
@@ -18,6 +18,7 @@ use tempfile::TempDir;
 use super::{
     client::{Client, Req, Response},
     http1::{Address, DEADLINE},
+    panics::assert_no_panic,
     sync::Watched,
     upstream::{REUSE_TARGET, Upstream},
 };
@@ -776,32 +777,24 @@ pub fn run_cli_in(dir: &Path, args: &[&str]) -> CliOutput {
 
 /// Runs `oncegate` to completion in `dir`, with these environment variables.
 pub fn run_cli_with_env(dir: &Path, args: &[&str], variables: &[(&str, &str)]) -> CliOutput {
-    let mut child = without_settings(&mut Command::new(binary()))
-        .args(args)
-        .current_dir(dir)
-        .envs(variables.iter().copied())
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .unwrap();
-    let (mut stdout, mut stderr) = (child.stdout.take().unwrap(), child.stderr.take().unwrap());
-    let stdout_reader = thread::spawn(move || {
-        let mut text = Vec::new();
-        stdout.read_to_end(&mut text).unwrap();
-        text
-    });
-    let mut errors = Vec::new();
-    stderr.read_to_end(&mut errors).unwrap();
-    let status = child.wait().unwrap();
+    run_command(
+        without_settings(&mut Command::new(binary()))
+            .args(args)
+            .current_dir(dir)
+            .envs(variables.iter().copied()),
+    )
+}
 
-    // A panic in a spawned task does not change the exit code.
-    let stderr = String::from_utf8_lossy(&errors).into_owned();
-    assert!(!stderr.contains("panicked at"), "{stderr}");
+/// Runs a command that starts `oncegate` to completion, and fails if that panics.
+pub fn run_command(command: &mut Command) -> CliOutput {
+    let output = command.output().unwrap();
+
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_no_panic(&stderr);
 
     CliOutput {
-        code: status.code().unwrap_or(-1),
-        stdout: String::from_utf8_lossy(&stdout_reader.join().unwrap()).into_owned(),
+        code: output.status.code().unwrap_or(-1),
+        stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
         stderr,
     }
 }

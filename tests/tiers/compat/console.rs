@@ -15,6 +15,7 @@ use crate::{
         backend::{Backend, on_stores},
         client::Req,
         encryption::proxy_with_replaced_keys,
+        panics::CheckedStderr,
         proxy::{ADMIN_TOKEN, Proxy, ProxyBuilder, binary},
         redis::RedisServer,
         sync::Latch,
@@ -413,9 +414,11 @@ fn overview_shows_a_duplicate_and_an_unreachable_api_and_instance() {
 
 #[test]
 fn demo_leaves_payments_to_resolve() {
+    let stderr = CheckedStderr::new();
     let mut demo = tools::command(binary())
         .args(["demo", "--keep-running"])
         .stdout(Stdio::piped())
+        .stderr(stderr.stdio())
         .spawn()
         .unwrap();
     let mut lines = BufReader::new(demo.stdout.take().unwrap()).lines();

@@ -12,6 +12,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::support::{
     client::Req,
     http1::{Address, DEADLINE},
+    panics::assert_no_panic,
     proxy::{Proxy, binary},
     upstream::Upstream,
 };
@@ -87,8 +88,11 @@ fn dropped_log_lines_are_counted() {
     while written + lost < LOG_LINES {
         let line = lines
             .recv_timeout(DEADLINE)
-            .unwrap_or_else(|_| panic!("only {written} written and {lost} lost"));
-        let event: serde_json::Value = serde_json::from_str(&line.unwrap()).unwrap();
+            .unwrap_or_else(|_| panic!("only {written} written and {lost} lost"))
+            .unwrap();
+        assert_no_panic(&line);
+
+        let event: serde_json::Value = serde_json::from_str(&line).unwrap();
         written += u64::from(event["message"] == "request");
         lost += event["lost"].as_u64().unwrap_or(0);
     }
@@ -98,7 +102,7 @@ fn dropped_log_lines_are_counted() {
 
 #[test]
 fn full_log_pipe_blocks_neither_requests_nor_shutdown() {
-    let (mut proxy, _log) = overflow_log();
+    let (mut proxy, log) = overflow_log();
 
     kill_process(Pid::from_child(&proxy.0), Signal::TERM).unwrap();
     let started = Instant::now();
@@ -113,4 +117,5 @@ fn full_log_pipe_blocks_neither_requests_nor_shutdown() {
         thread::sleep(Duration::from_millis(5));
     };
     assert_eq!(status.code(), Some(0));
+    assert_no_panic(&std::io::read_to_string(log).unwrap());
 }

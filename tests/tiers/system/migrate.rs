@@ -24,6 +24,7 @@ use crate::{
         http1::{DEADLINE, find},
         keys::{expect_failure, expect_success, purge},
         metrics::Scrape,
+        panics::CheckedStderr,
         postgres::PostgresServer,
         proxy::{CliOutput, Proxy, ProxyBuilder, binary, run_cli_with_env},
         redis::RedisServer,
@@ -363,9 +364,11 @@ fn killed_copy_is_completed_by_the_next_and_a_cluster_works_on_either_side() {
     relay.hold_at(&hex::decode(last_id).unwrap());
     let new = to.proxy(&upstream).store(&to.url_through(&relay));
     new.write();
+    let stderr = CheckedStderr::new();
     let mut copy = Command::new(binary())
         .args(["migrate", "--from", &url])
         .current_dir(new.dir())
+        .stderr(stderr.stdio())
         .spawn()
         .unwrap();
     relay.wait_held();

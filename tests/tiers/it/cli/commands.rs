@@ -9,7 +9,7 @@ use std::{
 
 use crate::support::{
     client::Req,
-    proxy::{Proxy, ProxyBuilder, binary, run_cli, run_cli_in},
+    proxy::{Proxy, ProxyBuilder, binary, run_cli, run_cli_in, run_command},
     upstream::{Upstream, refused_port},
 };
 
@@ -371,31 +371,21 @@ fn schema_completions_and_man_pages_are_printed() {
 fn config_path_is_read_from_environment() {
     let upstream = Upstream::payments();
     let builder = Proxy::builder(&upstream).set("server", "listen = \"nonsense\"");
-
     builder.write();
-    let output = Command::new(binary())
-        .arg("run")
-        .env("ONCEGATE_CONFIG", builder.file())
-        .output()
-        .unwrap();
-    assert_eq!(output.status.code(), Some(78));
-    assert!(
-        String::from_utf8_lossy(&output.stderr).contains("oncegate.toml:2:"),
-        "{output:?}"
+
+    let output = run_command(
+        Command::new(binary())
+            .arg("run")
+            .env("ONCEGATE_CONFIG", builder.file()),
     );
+    assert_eq!(output.code, 78);
+    assert!(output.stderr.contains("oncegate.toml:2:"), "{output:?}");
 }
 
 /// Runs `oncegate` with the given stdout and returns its exit code and stderr.
-fn run_with_stdout(stdout: impl Into<Stdio>, args: &[&str]) -> (Option<i32>, String) {
-    let output = Command::new(binary())
-        .args(args)
-        .stdout(stdout)
-        .output()
-        .unwrap();
-    (
-        output.status.code(),
-        String::from_utf8(output.stderr).unwrap(),
-    )
+fn run_with_stdout(stdout: impl Into<Stdio>, args: &[&str]) -> (i32, String) {
+    let output = run_command(Command::new(binary()).args(args).stdout(stdout));
+    (output.code, output.stderr)
 }
 
 #[test]
@@ -418,7 +408,7 @@ fn stdout_write_errors_fail_except_broken_pipe() {
     ] {
         let full = OpenOptions::new().write(true).open("/dev/full").unwrap();
         let (code, stderr) = run_with_stdout(full, args);
-        assert_eq!(code, Some(1), "{args:?}: {stderr}");
+        assert_eq!(code, 1, "{args:?}: {stderr}");
         assert!(
             stderr.contains("cannot write to standard output: No space left"),
             "{args:?}: {stderr}"
@@ -427,7 +417,7 @@ fn stdout_write_errors_fail_except_broken_pipe() {
         let (reader, writer) = std::io::pipe().unwrap();
         drop(reader);
         let (code, stderr) = run_with_stdout(writer, args);
-        assert_eq!(code, Some(0), "{args:?}: {stderr}");
+        assert_eq!(code, 0, "{args:?}: {stderr}");
         assert!(!stderr.contains("error"), "{args:?}: {stderr}");
     }
 }

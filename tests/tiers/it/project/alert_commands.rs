@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, process::Command};
 
 use crate::support::{
     client::Req,
-    proxy::{Proxy, binary},
+    proxy::{Proxy, binary, run_command},
     repo::read_repo_file,
     upstream::{Script, Upstream},
 };
@@ -58,11 +58,11 @@ fn quoted_commands_succeed_and_delete_no_record() {
             .arg(binary())
             .env_clear()
             .current_dir(proxy.config.dir());
-        let output = shell.output().unwrap();
-        assert!(output.status.success(), "{command}: {output:?}");
+        let output = run_command(&mut shell);
+        assert_eq!(output.code, 0, "{command}: {output:?}");
         if command.starts_with("keys purge") {
             assert!(
-                output.stdout.starts_with(b"would purge 1 of 2"),
+                output.stdout.starts_with("would purge 1 of 2"),
                 "{command}: {output:?}"
             );
         }

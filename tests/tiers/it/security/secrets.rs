@@ -1,6 +1,6 @@
 //! Command output must not reveal secrets, and requests must not be able to forge log lines.
 
-use std::{fs, process::Command};
+use std::fs;
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 
@@ -8,7 +8,7 @@ use crate::support::{
     client::Req,
     encryption::CANARY_KEY,
     http1::{DEADLINE, find},
-    proxy::{Proxy, binary, run_cli_with_env},
+    proxy::{Proxy, run_cli, run_cli_with_env},
     tls::TestCa,
     upstream::Upstream,
 };
@@ -132,8 +132,8 @@ fn check_and_explain_never_print_the_encryption_key() {
     let file = builder.dir().join("the.key");
     fs::write(&file, format!("{CANARY_KEY}\n")).unwrap();
     let run = |arguments: &[&str]| {
-        let output = Command::new(binary()).args(arguments).output().unwrap();
-        [output.stdout, output.stderr].concat()
+        let output = run_cli(arguments);
+        (output.stdout + &output.stderr).into_bytes()
     };
 
     for value in [

@@ -15,7 +15,7 @@ use crate::{
         encryption::{KEY, OTHER, with_keys},
         fault_relay::FaultRelay,
         keys::{expect_failure, expect_success},
-        proxy::{binary, without_settings},
+        proxy::{binary, run_command, without_settings},
     },
 };
 
@@ -191,13 +191,15 @@ fn read_only_file_is_copied_with_a_warning() {
         command.uid(NOBODY).gid(NOBODY);
     }
 
-    let output = without_settings(&mut command)
-        .args(["migrate", "--from", &url_of(&store, &old)])
-        .current_dir(new.dir())
-        .output()
-        .unwrap();
-    let warning = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{output:?}");
-    assert!(warning.contains("is not marked as moved"), "{warning}");
+    let output = run_command(
+        without_settings(&mut command)
+            .args(["migrate", "--from", &url_of(&store, &old)])
+            .current_dir(new.dir()),
+    );
+    assert_eq!(output.code, 0, "{output:?}");
+    assert!(
+        output.stderr.contains("is not marked as moved"),
+        "{output:?}"
+    );
     new.start().send(&order("small")).assert_replayed(201);
 }

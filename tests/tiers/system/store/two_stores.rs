@@ -17,7 +17,7 @@ use crate::{
         doctor::{check_status, doctor},
         fault_relay::FaultRelay,
         postgres::{self, PgBouncer, PostgresServer},
-        proxy::{ADMIN_TOKEN, Proxy, ProxyBuilder, as_root, binary, without_settings},
+        proxy::{ADMIN_TOKEN, Proxy, ProxyBuilder, as_root, binary, run_command, without_settings},
         redis::RedisServer,
         redis_topology::wait_for,
         repo::read_repo_file,
@@ -386,17 +386,17 @@ fn each_dns_address_is_compared() {
         // Only the command sees these names, because it has its own mount namespace.
         let script = r#"mount --bind hosts /etc/hosts && RESOLV_MULTI=on exec timeout 60 "$@""#;
         for command in ["run", "doctor"] {
-            let output = without_settings(&mut as_root("unshare"))
-                .args(["--mount", "sh", "-c", script, "sh"])
-                .arg(binary())
-                .args([command, "--config"])
-                .arg(config.file())
-                .current_dir(config.dir())
-                .output()
-                .unwrap();
+            let output = run_command(
+                without_settings(&mut as_root("unshare"))
+                    .args(["--mount", "sh", "-c", script, "sh"])
+                    .arg(binary())
+                    .args([command, "--config"])
+                    .arg(config.file())
+                    .current_dir(config.dir()),
+            );
 
-            let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-            assert!(!output.status.success() && text.contains(CAUSE), "{text}");
+            let text = output.stdout + &output.stderr;
+            assert!(output.code != 0 && text.contains(CAUSE), "{text}");
         }
     });
 }
