@@ -11,8 +11,25 @@ services:
   pod:
     extends: { file: compose.yaml, service: pod }
 
+  # Some versions of Compose cannot extend a service that uses another's network.
   api:
-    extends: { file: compose.yaml, service: api }
+    image: python:3.13-slim-bookworm
+    command: ["python3", "/srv/legacy_api.py"]
+    init: true
+    network_mode: "service:pod"
+    environment:
+      HOST: 127.0.0.1
+      PORT: "9000"
+      LEDGER: /ledger/payments.jsonl
+    volumes:
+      - ./legacy_api.py:/srv/legacy_api.py:ro
+      - ledger:/ledger
+    healthcheck:
+      test: ["CMD", "python3", "-c", "import socket; socket.create_connection(('127.0.0.1', 9000), 1)"]
+      interval: 5s
+      timeout: 3s
+      retries: 5
+    restart: unless-stopped
 
   oncegate:
     image: oncegate
@@ -56,9 +73,8 @@ services:
       # The superuser's password, which oncegate does not get.
       POSTGRES_PASSWORD: "${POSTGRES_PASSWORD:?set it in docker/.env}"
       STORE_PASSWORD: "${STORE_PASSWORD:?set it in docker/.env}"
-    configs:
-      - { source: create-role, target: /docker-entrypoint-initdb.d/oncegate.sql }
     volumes:
+      - ./create-role.sql:/docker-entrypoint-initdb.d/oncegate.sql:ro
       - postgres:/var/lib/postgresql
     healthcheck:
       # Over TCP, because the temporary server that initializes the database listens only on its socket.
@@ -66,15 +82,8 @@ services:
       interval: 5s
       timeout: 3s
       retries: 5
+      start_period: 60s
     restart: unless-stopped
-
-configs:
-  # Runs once, when the volume is empty.
-  create-role:
-    content: |
-      \getenv password STORE_PASSWORD
-      CREATE ROLE oncegate LOGIN PASSWORD :'password';
-      CREATE DATABASE oncegate OWNER oncegate;
 
 volumes:
   ledger: {}

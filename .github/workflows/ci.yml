@@ -48,6 +48,14 @@ jobs:
           key: ${{ matrix.part }}
       - run: .ci/run ${{ matrix.part }}
 
+  # The docker tier pulls no image, so only this job uses the real base images.
+  readme-docker:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - run: tests/tiers/docker/readme
+
   # The other tests need Linux.
   macos:
     runs-on: macos-15
