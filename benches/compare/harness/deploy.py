@@ -267,6 +267,22 @@ def measure(options, event, with_oncegate):
         )
 
 
+COLUMNS = [
+    "Event",
+    "Payments",
+    "Failed without oncegate",
+    "Failed with oncegate",
+    "Target for failed",
+    "Records left",
+    "Target for left",
+    "Duplicates",
+]
+
+
+def print_row(cells):
+    print(f"| {' | '.join(cells)} |", flush=True)
+
+
 def compare(options, event):
     """Prints the row of `event`, and returns whether it meets its targets."""
     direct = measure(options, event, with_oncegate=False)
@@ -275,11 +291,9 @@ def compare(options, event):
     proxied = measure(options, event, with_oncegate=True)
 
     max_failed = math.floor(direct.failed * 1.1) if event.max_failed is None else event.max_failed
-    print(
-        f"| {event.title} | {direct.payments:,} | {direct.failed:,} | {proxied.failed:,}; {proxied.left:,} "
-        f"| {max_failed:,}; {event.max_left} | {proxied.duplicates} |",
-        flush=True,
-    )
+    failures = [direct.failed, proxied.failed, max_failed]
+    counts = [direct.payments, *failures, proxied.left, event.max_left, proxied.duplicates]
+    print_row([event.title, *(f"{count:,}" for count in counts)])
     return proxied.failed <= max_failed and proxied.left <= event.max_left and proxied.duplicates == 0
 
 
@@ -294,8 +308,8 @@ def main():
 
     servers = ", ".join(f"{name} {version(options.python, '-m', name, '--version')}" for name in ("gunicorn", "uvicorn"))
     print(f"{datetime.date.today()}, {options.build}, {servers}, nginx {version('nginx', '-v')}\n")
-    print("| Event | Payments | Failed without oncegate | With oncegate: failed; left | At most | Duplicates |")
-    print("|---|---|---|---|---|---|")
+    print_row(COLUMNS)
+    print("|---" * len(COLUMNS) + "|")
 
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     try:
