@@ -208,6 +208,13 @@ mod tests {
     }
 
     #[test]
+    fn tool_headers_are_recognized() {
+        for (name, expected) in [("Postman-Token", true), ("X-Postman-Token", false)] {
+            assert_eq!(is_tool_header(&name.parse().unwrap()), expected, "{name}");
+        }
+    }
+
+    #[test]
     fn only_the_whole_name_of_a_tool_header_is_exempt() {
         assert_kind(&TOOL_HEADERS.join(" "), None);
 
