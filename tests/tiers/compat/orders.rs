@@ -169,6 +169,19 @@ fn random_checkouts_expose_tabs_with_their_own_copies_and_random_keys() {
 }
 
 #[test]
+fn late_click_is_not_sent_with_the_key_of_the_next_order() {
+    let api = start_api();
+    let proxy = Proxy::builder(&api).start();
+    let customer = Customer::of(&proxy);
+    customer.pay("valid");
+
+    let result = customer.submit(json!({ "card": "another", "nextKey": "second-key" }));
+
+    assert_eq!(result, "422 mismatch for another, new keys: 0");
+    assert_eq!(api.requests().len(), 1);
+}
+
+#[test]
 fn edited_form_gets_the_result_of_the_lost_response() {
     for (first_card, expected) in [
         ("valid", "201 replayed for valid, new keys: 0"),

@@ -44,9 +44,9 @@ const orders = {};
 /**
  * Submits the order of `device` with the documented `submitOrder`, `clicks` times at once. With `isLost`, every
  * response is lost. Every error except "already paid" counts as harmless, so that only the function's own checks keep
- * the key.
+ * the key. With `nextKey`, the shop stores a new order in place of this one while the request is under way.
  */
-async function documentedOrder({ url, key, card, device = 1, clicks = 1, isLost, recipe }) {
+async function documentedOrder({ url, key, card, device = 1, clicks = 1, isLost, nextKey, recipe }) {
   const loseResponse = async (...request) => {
     await fetch(...request);
     throw new TypeError("fetch failed");
@@ -68,8 +68,11 @@ async function documentedOrder({ url, key, card, device = 1, clicks = 1, isLost,
   };
 
   const click = () => submitOrder(`${url}/payments`, "alice", { card }, shop);
+  const submissions = Array.from({ length: clicks }, click);
+  if (nextKey) orders[device] = { key: nextKey, sent: [] };
+
   try {
-    const [{ response, answered }] = await Promise.all(Array.from({ length: clicks }, click));
+    const [{ response, answered }] = await Promise.all(submissions);
     const status = response.headers.get("Idempotency-Status");
     return `${response.status} ${status} for ${answered.card}, new keys: ${savedKeys.size - 1}`;
   } catch (error) {
