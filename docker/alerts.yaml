@@ -129,7 +129,7 @@ groups:
           severity: page
         annotations:
           summary: "The probe of route {{ $labels.route }} misses executed operations"
-          description: "A check did not find an operation that had just executed, so the probe could cause duplicates. For an hour, this instance executes no unknown outcome of the route again. Use a lookup that reads committed rows (docs/guides/probes.md)."
+          description: "A check did not find an operation that had just executed, so the probe could cause duplicates. For an hour, this instance executes no unknown outcome of the route again. Use a query that reads committed rows (docs/guides/probes.md)."
           runbook: docs/troubleshooting.md#a-probe-fails-its-checks
 
       # This fires at one replay, or at ten stored errors, because most clients do not retry a 500. increase() misses

@@ -392,7 +392,7 @@ tests:
               severity: page
             exp_annotations:
               summary: "The probe of route pay misses executed operations"
-              description: "A check did not find an operation that had just executed, so the probe could cause duplicates. For an hour, this instance executes no unknown outcome of the route again. Use a lookup that reads committed rows (docs/guides/probes.md)."
+              description: "A check did not find an operation that had just executed, so the probe could cause duplicates. For an hour, this instance executes no unknown outcome of the route again. Use a query that reads committed rows (docs/guides/probes.md)."
               runbook: docs/troubleshooting.md#a-probe-fails-its-checks
           - exp_labels:
               job: oncegate
@@ -402,7 +402,7 @@ tests:
               severity: page
             exp_annotations:
               summary: "The probe of route pay misses executed operations"
-              description: "A check did not find an operation that had just executed, so the probe could cause duplicates. For an hour, this instance executes no unknown outcome of the route again. Use a lookup that reads committed rows (docs/guides/probes.md)."
+              description: "A check did not find an operation that had just executed, so the probe could cause duplicates. For an hour, this instance executes no unknown outcome of the route again. Use a query that reads committed rows (docs/guides/probes.md)."
               runbook: docs/troubleshooting.md#a-probe-fails-its-checks
       - eval_time: 70m
         alertname: OncegateProbeMissed

@@ -31,7 +31,7 @@ const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
 
 const LOOKUP_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// How long addresses stay in use while lookups fail. The time is limited because a DNS outage
+/// How long addresses stay in use while DNS lookups fail. The time is limited because a DNS outage
 /// cannot be told apart from a deleted name.
 const MAX_ADDRESS_AGE: Duration = Duration::from_secs(30);
 
@@ -297,7 +297,7 @@ impl Table {
         });
     }
 
-    /// Records the result of a lookup, and wakes the requests that wait for it.
+    /// Records the result of a DNS lookup, and wakes the requests that wait for it.
     fn record_lookup(&self, target: &Target, error: Option<String>) {
         self.last_lookups.send_modify(|lookups| {
             lookups.retain(|lookup| lookup.target != *target);

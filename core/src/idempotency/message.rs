@@ -6,8 +6,8 @@
 //! `Content-Type` alone does not decide how a body is parsed, because many applications ignore that
 //! header.
 //!
-//! Anyone can send a body, so a lookup takes time in proportion to its length, and memory that does
-//! not depend on it.
+//! Anyone can send a body, so finding a field takes time in proportion to its length, and memory
+//! that does not depend on it.
 
 mod body;
 pub(crate) mod fields;

@@ -120,7 +120,7 @@ pub(in crate::config) struct Rules {
     /// `retry`, it executes again. With `probe`, oncegate [queries the upstream](probes.md).
     #[schemars(extend("default" = "hold"))]
     pub(in crate::config) unknown: Located<WhenUnknown>,
-    /// The upstream lookup used by `unknown = "probe"`. Its settings are experimental.
+    /// The upstream query used by `unknown = "probe"`. Its settings are experimental.
     pub(in crate::config) probe: Probe,
     /// Field in which oncegate adds a random UUID to each forwarded request that has a key:
     /// `json:/POINTER` or `form:NAME`. A probe or an operator can then find the request's
@@ -285,7 +285,7 @@ pub(in crate::config) struct Probe {
     /// With 201, its `Location` is the path of `fetch`.
     #[schemars(extend("default" = 0))]
     pub(in crate::config) status: Located<BoundedInt<0, 599>>,
-    /// Statuses that mean that the operation was executed or, with `match`, that the lookup
+    /// Statuses that mean that the operation was executed or, with `match`, that the search
     /// succeeded.
     #[schemars(extend("default" = [200]))]
     pub(in crate::config) executed: List<StatusPattern>,

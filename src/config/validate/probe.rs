@@ -66,7 +66,8 @@ fn resolve_plan(
         if !sink.is_invalid(&probe.path) {
             let span = later_span(rules.unknown.span.as_ref(), probe.path.span.as_ref());
             let message = "`unknown = \"probe\"` requires `probe.path`";
-            let hint = "set the lookup path, for example `probe = { path = \"/payments/{key}\" }`";
+            let hint =
+                "set the path to query, for example `probe = { path = \"/payments/{key}\" }`";
             sink.error(span, message).hint(hint);
         }
         return None;

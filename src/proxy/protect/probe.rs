@@ -17,7 +17,7 @@
 //!
 //! A probe holds no claim, so a crash during it leaves the record unchanged.
 
-mod lookup;
+mod query;
 pub(crate) mod release_verification;
 mod requester;
 mod subject;
@@ -38,7 +38,7 @@ use oncegate_core::{
 };
 
 pub(super) use self::table::ProbeGuard;
-use self::{lookup::Probe, requester::Requester, subject::read_subject, table::Turn};
+use self::{query::Probe, requester::Requester, subject::read_subject, table::Turn};
 pub(crate) use self::{subject::Subject, table::ProbeTable};
 use super::operation::Operation;
 use crate::{

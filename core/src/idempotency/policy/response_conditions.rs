@@ -321,7 +321,7 @@ impl Policy {
         response.rule_out(self.unknown_if.iter().chain(&self.release_if))
     }
 
-    /// Returns all conditions but `FIELD!=VALUE`, because a lookup does not acknowledge an event.
+    /// Returns all conditions but `FIELD!=VALUE`, because a probe does not acknowledge an event.
     fn probe_conditions(&self) -> impl Iterator<Item = &Condition> {
         let conditions = self.unknown_if.iter().chain(&self.release_if);
         conditions.filter(|condition| !condition.is_negated())

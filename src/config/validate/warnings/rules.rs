@@ -188,7 +188,7 @@ fn check_probe_statuses(rules: &Rules, base: &Rules, sink: &mut Sink) {
 }
 
 /// Returns the first status in `list` that comes from authentication, rate limiting or a failure,
-/// and not from a lookup of the operation.
+/// and not from a query for the operation.
 fn first_inconclusive_status(list: &List<StatusPattern>) -> Option<u16> {
     LISTABLE_STATUSES
         .filter(|status| matches!(status, 401 | 403 | 407 | 408 | 425 | 429 | 500..))

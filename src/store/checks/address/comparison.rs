@@ -94,7 +94,7 @@ struct TestWrite {
 /// Compares the servers behind an address. It keeps no connection between two runs.
 pub(in crate::store) struct Comparison {
     pub(super) address: Box<dyn Address>,
-    /// The limit for a lookup, for a test write, and for all failed connections to one target.
+    /// The limit for a DNS lookup, for a test write, and for all failed connections to one target.
     timeout: Duration,
 }
 

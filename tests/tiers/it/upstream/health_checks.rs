@@ -885,7 +885,7 @@ fn retry_goes_to_the_address_that_its_probe_has_asked() {
 
 #[test]
 fn probe_is_repeated_if_its_address_accepts_nothing_more() {
-    // After a 404, a key in quotes gets a second lookup. Without them, the retry comes next.
+    // After a 404, a key in quotes gets a second query. Without them, the retry comes next.
     for (has_check, key) in [
         (false, "k1"),
         (true, "k1"),

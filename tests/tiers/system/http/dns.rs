@@ -78,7 +78,7 @@ fn follows_dns(
             .assert_executed(201);
     };
 
-    // The first request takes no turn if it arrives before the first lookup has finished.
+    // The first request takes no turn if it arrives before the first DNS lookup has finished.
     pay();
     let [first, second, _] = executions();
     (0..26).for_each(|_| pay());

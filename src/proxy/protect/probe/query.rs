@@ -1,7 +1,7 @@
 //! Chooses the requests of one probe, and turns their responses into a [`Proof`].
 //!
 //! A [`ProbePlan`] holds the route's `probe` settings, and a [`Subject`] has the values for their
-//! placeholders, such as `{key}`. A *lookup* requests `probe.path`, and is of one of two kinds:
+//! placeholders, such as `{key}`. A *query* requests `probe.path`, and is of one of two kinds:
 //!
 //! - **By status.** For example, `GET /orders/{key}` gets 200 or 404. The status decides whether
 //!   the operation was executed, and the response is the one to replay.
@@ -46,7 +46,7 @@ impl<'a> Probe<'a> {
         self.control
     }
 
-    /// Makes one lookup, and a second if it finds nothing and the client sent its key in quotes.
+    /// Makes one query, and a second if it finds nothing and the client sent its key in quotes.
     pub(super) async fn run(&mut self, mut subject: Subject) -> Result<Proof, Failure> {
         let Some(plan) = self.requester.route.policy.probe() else {
             return Err(Failure::inconclusive("the route has no probe"));
@@ -54,7 +54,7 @@ impl<'a> Probe<'a> {
 
         let proof = self.look_up(plan, &subject).await?;
 
-        // A client may send its key in quotes, as in `Idempotency-Key: "abc"`. The first lookup was
+        // A client may send its key in quotes, as in `Idempotency-Key: "abc"`. The first query was
         // for `abc`, but the upstream received the quotes and may have stored them.
         let quoted_key = subject.quoted_key.take();
         if let Proof::NotExecuted = proof
@@ -139,7 +139,7 @@ impl<'a> Probe<'a> {
                 without_api_error(policy, "probe.results", only_element)?
             }
             // Without `probe.results`, the whole body is the element, and an API error in it is
-            // already ruled out. `element` is `None` only in a lookup by status.
+            // already ruled out. `element` is `None` only in a query by status.
             (Some(_), None) | (None, _) => results,
         };
 
@@ -231,7 +231,7 @@ impl<'a> Probe<'a> {
     }
 }
 
-/// Fails if the body is `null` or `[]`. This is for a lookup by status.
+/// Fails if the body is `null` or `[]`. This is for a query by status.
 ///
 /// An endpoint that finds nothing may answer 200 with such a body, and that status means
 /// "executed". Normally the control gets the same 200, and fails the probe. But the decoy for a
