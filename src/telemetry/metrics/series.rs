@@ -120,7 +120,7 @@ impl Drop for GaugeGuard {
 /// registry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Sample {
-    /// The metric name, without `_total`. Samples with the same name must be adjacent.
+    /// The metric name, without `_total`.
     pub name: &'static str,
     /// The help text. If several samples have the same name, the first one's text is used.
     pub help: &'static str,
