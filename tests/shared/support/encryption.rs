@@ -1,5 +1,7 @@
 //! Keys, settings and assertions for encrypted records.
 
+use std::{fs, path::Path};
+
 use crate::{
     backend::Backend,
     client::Req,
@@ -12,6 +14,12 @@ pub const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 pub const OTHER: &str = "ICEiIyQlJicoKSorLC0uLzAxMjM0NTY3ODk6Ozw9Pj8=";
 
 pub const HASH_KEY: &str = "QEFCQ0RFRkdISUpLTE1OT1BRUlNUVVZXWFlaW1xdXl8=";
+
+/// Writes the two key files that the tutorial generates.
+pub fn write_key_files(dir: &Path) {
+    fs::write(dir.join("oncegate.key"), KEY).unwrap();
+    fs::write(dir.join("oncegate-hash.key"), HASH_KEY).unwrap();
+}
 
 /// Starts an upstream whose responses have a per-caller body and a header that is easy to locate in
 /// a record.

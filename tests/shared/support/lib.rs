@@ -25,6 +25,7 @@ pub mod drill;
 pub mod encryption;
 pub mod example_api;
 pub mod fault_relay;
+pub mod forms_guide;
 pub mod h2_client;
 pub mod h2_upstream;
 pub mod http1;

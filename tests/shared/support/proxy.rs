@@ -17,6 +17,7 @@ use tempfile::TempDir;
 
 use super::{
     client::{Client, Req, Response},
+    encryption::write_key_files,
     http1::{Address, DEADLINE},
     panics::assert_no_panic,
     sync::Watched,
@@ -250,6 +251,20 @@ impl Proxy {
     /// Returns a builder for a proxy in front of `upstream`, using the memory store.
     pub fn builder(upstream: &Upstream) -> ProxyBuilder {
         ProxyBuilder::new(&upstream.url())
+    }
+
+    /// Runs a whole file from the documentation on free ports, and waits until it is ready.
+    pub fn with_printed_file(upstream_url: &str, file: &str) -> Self {
+        let config = ProxyBuilder::new(upstream_url)
+            .env("ONCEGATE_UPSTREAM", upstream_url)
+            .env("ONCEGATE_ADMIN_TOKEN", ADMIN_TOKEN);
+        std::fs::write(config.file(), file).unwrap();
+        write_key_files(config.dir());
+
+        let args = ["run", "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0"];
+        let proxy = Self::spawn_with(&config, &args);
+        proxy.wait_ready();
+        proxy
     }
 
     /// Starts the process without waiting for it to listen. The config file must already exist.

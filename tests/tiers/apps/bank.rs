@@ -93,7 +93,12 @@ impl App for Bank {
 
 /// Returns the command that serves `module`, which is in this directory.
 pub(crate) fn gunicorn(module: &str, address: SocketAddr) -> Command {
-    let mut command = tools::python();
+    gunicorn_in("python", module, address)
+}
+
+/// Does the same as [`gunicorn`] in another virtual environment.
+pub(crate) fn gunicorn_in(venv: &str, module: &str, address: SocketAddr) -> Command {
+    let mut command = tools::python_in(venv);
     command
         .args([
             "-m",

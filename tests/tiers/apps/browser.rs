@@ -6,31 +6,20 @@ use serde_json::Value;
 use crate::{
     redmine::{self, Redmine},
     server::Server,
-    support::{port::ReservedPort, proxy::ProxyBuilder, repo::read_repo_file, tls::TestCa},
+    support::{forms_guide, port::ReservedPort, proxy::ProxyBuilder, tls::TestCa},
     tools,
 };
 
-/// Returns the guide's route, with the name that Debian's package gives the session cookie.
 fn route() -> String {
-    let guide = read_repo_file("docs/guides/html-forms.md");
-    let route = guide
-        .split_once("[[route]]\n")
-        .unwrap()
-        .1
-        .split_once("```")
-        .unwrap()
-        .0;
-    route.replace("cookie:_redmine_session", "cookie:Redmine")
+    forms_guide::route()
+        .replace("/checkout/preview/", "/projects/{project}/issues")
+        .replace("sessionid", "Redmine")
 }
 
-/// Runs a scenario of `browser.js`. Returns its report and the number of issues that it created.
-fn browse(redmine: &Redmine, scenario: &str, url: &str, subject: &str) -> (Value, usize) {
-    let report = tools::stdout(tools::node("../apps/browser.js").args([
-        scenario,
-        url,
-        &redmine::api_key(0),
-        subject,
-    ]));
+/// Runs `browser.js`. Returns its report and the number of issues that it created.
+fn browse(redmine: &Redmine, url: &str, subject: &str) -> (Value, usize) {
+    let report =
+        tools::stdout(tools::node("../apps/browser.js").args([url, &redmine::api_key(0), subject]));
     let issues = redmine
         .issues()
         .values()
@@ -74,7 +63,7 @@ fn browser_works_behind_a_tls_load_balancer_with_two_instances() {
     let _nginx = Server::start(&mut tools::nginx(&ca.path(""), &site), port.address);
     let url = format!("https://{}", port.address);
     let create_issue = |subject: &str| {
-        let (report, issues) = browse(&instances[0], "upload", &url, subject);
+        let (report, issues) = browse(&instances[0], &url, subject);
         assert_eq!((issues, &report["status"]), (1, &"executed".into()));
         assert!(
             report["url"]
@@ -97,49 +86,4 @@ fn browser_works_behind_a_tls_load_balancer_with_two_instances() {
     create_issue("one instance stopped");
     proxy.wait_event("skipping an unreachable upstream address");
     proxy.expect_no_problem();
-}
-
-#[test]
-fn resent_form_creates_one_issue() {
-    let redmine = Redmine::start();
-    let start = |route: &str| ProxyBuilder::new(&redmine.url()).route(route).start();
-    let proxies = [
-        start(&route()),
-        start(&route().replace("\"global\"", "\"caller\"")),
-    ];
-    let [global, per_caller] = proxies
-        .each_ref()
-        .map(|proxy| format!("http://{}", proxy.address().tcp()));
-
-    // The number of resends depends on how many idle connections Chromium has. One submission and
-    // one reload make two.
-    let (report, issues) = browse(&redmine, "resend", &redmine.url(), "without oncegate");
-    assert!(issues > 2 && report["posts"] == issues, "{report}");
-
-    for (subject, url, scenario, expected, shows) in [
-        ("global", &global, "resend", 1, "global"),
-        (
-            "per caller, other tab",
-            &per_caller,
-            "resend-after-other-tab",
-            2,
-            "per caller, other tab",
-        ),
-        (
-            "global, other tab",
-            &global,
-            "resend-after-other-tab",
-            1,
-            "urn:oncegate:problem:caller-changed",
-        ),
-    ] {
-        let (report, issues) = browse(&redmine, scenario, url, subject);
-        assert!(report["posts"].as_u64().unwrap() > 2, "{report}");
-        assert_eq!(
-            (issues, &report["shows"]),
-            (expected, &shows.into()),
-            "{subject}"
-        );
-    }
-    proxies[0].expect_no_problem();
 }

@@ -2,8 +2,9 @@
 //! the SOAP and GraphQL servers in [`single_url`]. Run these tests with `tests/run apps`.
 //!
 //! Clients retry until they succeed, while the faults in [`faults`] occur and another user sends
-//! steady traffic. Nobody resolves a record. [`browser`] uses Redmine's web interface instead, and
-//! [`visit`] follows one customer through five frameworks.
+//! steady traffic. Nobody resolves a record. [`browser`] uses Redmine's web interface instead.
+//! [`visit`] follows one customer through five frameworks, and [`forms`] one whose pages send no
+//! key.
 
 #![expect(
     clippy::unwrap_used,
@@ -20,8 +21,10 @@ mod tools;
 mod bank;
 mod browser;
 mod faults;
+mod forms;
 mod process_group;
 mod redmine;
+mod shop;
 mod single_url;
 mod visit;
 

@@ -8,26 +8,14 @@
 //! - `POST /api/payments` refuses an invalid `postcode` and the `card` named `declined`. Otherwise
 //!   it appends a line of JSON to `$SHOP_DIR/payments`, and returns that line.
 
-use std::{
-    fs::{self, File},
-    net::SocketAddr,
-    process::Command,
-};
+use std::{fs, net::SocketAddr, process::Command};
 
 use serde_json::Value;
-use tempfile::TempDir;
 
 use crate::{
     bank::gunicorn,
-    faults::wait_until_up,
-    process_group::ProcessGroup,
-    support::{
-        http1::Address,
-        port::ReservedPort,
-        proxy::{ADMIN_TOKEN, Proxy, ProxyBuilder},
-        repo::code_blocks,
-        report,
-    },
+    shop::Shop,
+    support::{proxy::Proxy, repo::code_blocks, report},
     tools,
 };
 
@@ -86,49 +74,7 @@ enum Mode {
     Enforce,
 }
 
-/// A running application, killed on drop.
-struct Shop {
-    /// Selects how the page logs in, from `SHOPS` in `visit/customer.js`.
-    name: &'static str,
-    _process: ProcessGroup,
-    port: ReservedPort,
-    dir: TempDir,
-}
-
 impl Shop {
-    fn start(name: &'static str, command: impl FnOnce(SocketAddr) -> Command) -> Self {
-        let (port, dir) = (ReservedPort::new(), TempDir::new().unwrap());
-        let log_path = dir.path().join("log");
-        let log = File::create(&log_path).unwrap();
-
-        let process = ProcessGroup::start(
-            command(port.address)
-                .env("SHOP_DIR", dir.path())
-                .stdout(log.try_clone().unwrap())
-                .stderr(log),
-        );
-        wait_until_up(&Address::Tcp(port.address), || {
-            fs::read_to_string(&log_path).unwrap()
-        });
-
-        Self {
-            name,
-            _process: process,
-            port,
-            dir,
-        }
-    }
-
-    fn laravel() -> Self {
-        Self::start("laravel", |address| {
-            let mut php = tools::command("php");
-            php.env("PHP_CLI_SERVER_WORKERS", "4")
-                .args(["-S", &address.to_string()])
-                .arg("../apps/visit/laravel_shop.php");
-            php
-        })
-    }
-
     /// Starts oncegate with the file of the tutorial's step 1, or as step 5 edits it.
     fn oncegate(&self, mode: Mode) -> Proxy {
         let script = code_blocks("docs/tutorial.md", "sh").remove(0);
@@ -139,16 +85,7 @@ impl Shop {
             Mode::Enforce => file.replace("mode = \"shadow\"\n", ""),
         };
 
-        let url = format!("http://{}", self.port.address);
-        let config = ProxyBuilder::new(&url)
-            .env("ONCEGATE_UPSTREAM", &url)
-            .env("ONCEGATE_ADMIN_TOKEN", ADMIN_TOKEN);
-        fs::write(config.file(), file).unwrap();
-
-        let args = ["run", "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0"];
-        let proxy = Proxy::spawn_with(&config, &args);
-        proxy.wait_ready();
-        proxy
+        Proxy::with_printed_file(&self.url(), &file)
     }
 
     /// Returns the command for a script in `visit/` whose customers connect to `address`.

@@ -51,7 +51,12 @@ pub(crate) fn nginx(dir: &Path, site: &str) -> Command {
 
 /// Returns a Python interpreter that has the packages in `requirements.txt`.
 pub(crate) fn python() -> Command {
-    let mut python = command(installed("python/bin/python"));
+    python_in("python")
+}
+
+/// Returns the interpreter of a virtual environment that `tests/run` installs.
+pub(crate) fn python_in(venv: &str) -> Command {
+    let mut python = command(installed(&format!("{venv}/bin/python")));
     python.env("PYTHONDONTWRITEBYTECODE", "1");
     python
 }
@@ -73,7 +78,7 @@ pub(crate) fn stdout(command: &mut Command) -> String {
     stdout.into_owned()
 }
 
-/// Returns the location of a file that `tests/run compat` installs.
+/// Returns the location of a file that `tests/run` installs.
 pub(crate) fn installed(path: &str) -> PathBuf {
     let path = Path::new(env!("CARGO_TARGET_TMPDIR"))
         .parent()
@@ -82,7 +87,7 @@ pub(crate) fn installed(path: &str) -> PathBuf {
         .join(path);
     assert!(
         path.exists(),
-        "{} is missing; `tests/run compat` installs it",
+        "{} is missing; `tests/run` installs it for this tier",
         path.display()
     );
     path

@@ -1,5 +1,5 @@
 <?php
-// The shop of ../visit.rs, on Laravel with file sessions. Run it with PHP's built-in server.
+// The shop of ../visit.rs and ../forms.rs, on Laravel with file sessions. Run it with PHP's built-in server.
 
 require 'Illuminate/autoload.php';
 
@@ -36,7 +36,10 @@ $app['config'] = new Illuminate\Config\Repository([
         'guards' => ['web' => ['driver' => 'session', 'provider' => 'users']],
         'providers' => ['users' => ['driver' => 'database', 'table' => 'users']],
     ],
-    'database' => ['default' => 'db', 'connections' => ['db' => ['driver' => 'sqlite', 'database' => ':memory:']]],
+    'database' => ['default' => 'users', 'connections' => [
+        'users' => ['driver' => 'sqlite', 'database' => ':memory:'],
+        'orders' => ['driver' => 'sqlite', 'database' => "$dir/shop.db"],
+    ]],
     'logging' => ['default' => 'stderr', 'channels' => ['stderr' => ['driver' => 'errorlog']]],
     'session' => [
         'driver' => 'file', 'files' => $dir, 'lifetime' => 120, 'expire_on_close' => false, 'lottery' => [0, 100],
@@ -60,6 +63,11 @@ $kernel->bootstrap();
 DB::statement('CREATE TABLE users (id INTEGER PRIMARY KEY, username, password, remember_token)');
 foreach (['alice', 'bob'] as $name) {
     DB::table('users')->insert(['username' => $name, 'password' => Hash::make('password', ['rounds' => 4])]);
+}
+
+if (!file_exists("$dir/shop.db")) {
+    touch("$dir/shop.db");
+    DB::connection('orders')->statement('CREATE TABLE orders (id INTEGER PRIMARY KEY, item)');
 }
 
 Route::get('/health', fn () => '');
@@ -98,6 +106,17 @@ Route::middleware(['web', 'auth'])->group(function () use ($dir) {
         $request->session()->forget('cart');
         return response($payment, 201);
     });
+
+    Route::get('/checkout', fn () => '<form method="post">' . csrf_field() . e(session('errors')?->first())
+        . '<input name="item"><input name="postcode"><button>Order</button></form>');
+
+    Route::post('/checkout', function (Request $request) {
+        $request->validate(['postcode' => 'digits:5']);
+        $id = DB::connection('orders')->table('orders')->insertGetId($request->only('item'));
+        return redirect("/orders/$id");
+    });
+
+    Route::get('/orders/{id}', fn ($id) => e(DB::connection('orders')->table('orders')->find($id)->item));
 });
 
 $app['router']->getRoutes()->refreshNameLookups();

@@ -1,5 +1,6 @@
 //! Runs the configurations that the guides print.
 
+mod forms;
 mod graphql;
 mod json_rpc;
 mod logins;

@@ -6,11 +6,11 @@ use std::{
     fs,
 };
 
-use base64::{Engine, prelude::BASE64_STANDARD};
 use oncegate::internal::config;
 use serde_json::Value;
 
 use crate::support::{
+    encryption::write_key_files,
     proxy::{run_cli, run_cli_in},
     repo::{
         code_blocks, inline_code, list_files, read_repo_file, repo_root, subcommands, table_column,
@@ -39,9 +39,7 @@ fn pages() -> Vec<String> {
 fn configurations_are_valid() {
     let env = |name: &str| (name == "ONCEGATE_ADMIN_TOKEN").then(|| "token".to_owned());
     let dir = tempfile::tempdir().unwrap();
-    for (name, byte) in [("oncegate.key", 1), ("oncegate-hash.key", 2)] {
-        fs::write(dir.path().join(name), BASE64_STANDARD.encode([byte; 32])).unwrap();
-    }
+    write_key_files(dir.path());
 
     let mut checked = 0;
     for page in pages() {

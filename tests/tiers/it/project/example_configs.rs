@@ -1,8 +1,11 @@
-//! Every file in `config/` is valid without environment variables.
+//! Every file in `config/` is valid without environment variables, beside the tutorial's two key
+//! files.
 
 use std::path::{Path, PathBuf};
 
 use oncegate::internal::config::{self, ConfigSource};
+
+use crate::support::encryption::write_key_files;
 
 fn example_files() -> Vec<PathBuf> {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("config");
@@ -28,6 +31,7 @@ fn example_configs_load_without_warnings() {
     assert_eq!(
         names,
         [
+            "forms.toml",
             "minimal.toml",
             "payments.toml",
             "reference.toml",
@@ -35,9 +39,14 @@ fn example_configs_load_without_warnings() {
         ]
     );
 
+    let dir = tempfile::tempdir().unwrap();
+    write_key_files(dir.path());
     for file in files {
+        let copy = dir.path().join(file.file_name().unwrap());
+        std::fs::copy(file, &copy).unwrap();
+
         let source = ConfigSource {
-            file: Some(file),
+            file: Some(copy),
             ..ConfigSource::default()
         };
         let loaded = source
