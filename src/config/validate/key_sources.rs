@@ -4,7 +4,7 @@
 use http::Method;
 use oncegate_core::idempotency::{
     FieldSource,
-    policy::{BodyFormat, KeyRules, KeySource, Uniqueness},
+    policy::{Anonymous, BodyFormat, KeyRules, KeySource, Uniqueness},
 };
 
 use super::fields::{is_within, reads_field};
@@ -223,6 +223,14 @@ fn check_request_hash(hash_span: Option<&Span>, rules: &Rules, file: &ConfigFile
         sink.error(span, message).hint(hint);
     }
 
+    if rules.anonymous.value == Anonymous::Share {
+        let span = later_span(hash_span, rules.anonymous.span.as_ref());
+        let message = "with `request-hash` and `anonymous = \"share\"`, a guest who sends the same \
+                       request as another gets that guest's response";
+        let hint = "set `anonymous = \"reject\"`, and list a cookie of every guest in `scope`";
+        sink.warning(span, message).hint(hint);
+    }
+
     let mut methods = rules.methods.value.iter().map(|method| &method.value);
     let update_method = methods.find(|method| matches!(**method, Method::PATCH | Method::PUT));
     if let Some(method) = update_method {
@@ -393,6 +401,14 @@ mod tests {
         };
         assert_eq!(errors.0.len(), 1, "{errors}");
         assert!(errors.0[0].message.contains("cannot inherit"), "{errors}");
+    }
+
+    #[test]
+    fn request_hash_that_guests_share_is_a_warning() {
+        for (defaults, should_warn) in [("anonymous = 'share'", true), ("", false)] {
+            let loaded = load(defaults, "key.sources = ['request-hash']").unwrap();
+            assert_eq!(has_warning(&loaded, "guest's response"), should_warn);
+        }
     }
 
     #[test]
