@@ -198,8 +198,9 @@ pub(in crate::config) struct Key {
     /// Regular expression that the whole key must match. An empty value disables the check.
     pub(in crate::config) pattern: Located<Option<KeyPattern>>,
     /// Whether keys are unique per caller or globally. With `caller`, each caller has separate
-    /// keys. With `global`, the key alone names the record, so keys must be random. A request with
-    /// any other credential then gets 409 `caller-changed`.
+    /// keys. With `global`, the key alone names the record, so keys must be random, or be the hash
+    /// of a form with a random token. A request with any other credential then gets 409
+    /// `caller-changed`.
     #[schemars(extend("default" = "caller"))]
     pub(in crate::config) uniqueness: Located<Uniqueness>,
     /// Whether the request's path is part of the record ID, so that one key can be used on several

@@ -153,3 +153,20 @@ fn when_protects_only_the_last_step() {
     proxy.send(&order).assert_replayed(302);
     assert_eq!(shop.executions(CHECKOUT), 3);
 }
+
+#[test]
+fn confirmation_with_307_is_replayed_only_if_it_is_stored() {
+    for (settings, orders) in [(&[][..], 2), (&["outcome.store = [307]"], 1)] {
+        let shop = Upstream::start(Script::on_request(|exchange| {
+            exchange.execute();
+            exchange.respond(307, &[("Location", "/done")], b"");
+        }));
+        let proxy = enforce_with(&shop, settings);
+
+        for _ in 0..2 {
+            assert_eq!(proxy.send(&form("alice", "token=a")).status, 307);
+        }
+
+        assert_eq!(shop.executions(CHECKOUT), orders);
+    }
+}
