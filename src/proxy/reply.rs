@@ -223,7 +223,7 @@ fn weighted_members(
     })
 }
 
-/// Returns whether `parameter` is a weight such as `q=0` or `q=0.000`, which refuses a coding.
+/// Returns whether `parameter` is a weight such as `q=0` or `q=0.000`, which refuses its member.
 fn is_zero_weight(parameter: &[u8]) -> bool {
     let [b'q' | b'Q', b'=', weight @ ..] = parameter else {
         return false;

@@ -104,7 +104,7 @@ pub(super) fn add_failed_tests(report: &mut RouteReport, history: &History, now:
             "in the last hour, a check of the probe missed an operation that had just executed";
         let remedy = "if the API reports failures inside a 2xx, also in `result` or `data`, list \
              them in outcome.unknown_if; otherwise correct probe.path and probe.match, and use a \
-             lookup that reads committed rows";
+             query that reads committed rows";
         problems.push(Finding::new("probe-missed", message).remedy(remedy));
     }
 

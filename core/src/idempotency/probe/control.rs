@@ -71,7 +71,7 @@ impl ProbePlan {
         values: Values<'_>,
         response: &ProbeResponse<'_>,
     ) -> Result<Control, String> {
-        if !self.is_lookup_status(response.status) {
+        if !self.is_query_status(response.status) {
             let status = response.status.as_u16();
             return Err(format!(
                 "control: status {status} is not 2xx, 404 or in probe.not_executed"
@@ -89,7 +89,7 @@ impl ProbePlan {
         }
     }
 
-    fn is_lookup_status(&self, status: StatusCode) -> bool {
+    fn is_query_status(&self, status: StatusCode) -> bool {
         status.is_success()
             || status == StatusCode::NOT_FOUND
             || self.is_not_executed_status(status)
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn control_needs_the_status_of_a_lookup() {
+    fn control_needs_the_status_of_a_query() {
         for (status, expected) in [
             (200, Some(Control::Executed)),
             (204, Some(Control::Inconclusive)),
