@@ -125,7 +125,9 @@ pub struct Settings {
 impl Settings {
     /// Returns whether `headers` has one from which any route reads its key.
     fn has_key_header(&self, headers: &http::HeaderMap) -> bool {
-        headers.keys().any(|name| self.key_headers.contains(name))
+        self.key_headers
+            .iter()
+            .any(|name| headers.contains_key(name))
     }
 }
 

@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use http::{HeaderMap, HeaderName, Request, StatusCode, Uri, Version, header, request::Parts};
+use http::{HeaderName, Request, StatusCode, Uri, Version, header, request::Parts};
 use http_body_util::BodyExt;
 use oncegate_core::{
     idempotency::{
@@ -76,16 +76,17 @@ impl RequestContext {
         mut parts: Parts,
         validated: ValidatedHead,
     ) -> Self {
-        // The caller tag must not cover a host that the upstream is not told. A lookup or a probe
-        // would ask one tenant, and its answer would be applied to the record of another.
-        let has_host =
-            |name: &HeaderName| matches!(name.as_str(), "forwarded" | "x-forwarded-host");
-        if parts.headers.keys().any(has_host)
+        if let Some(header) = parts.headers.keys().find(|name| needs_trust(name))
             && let Some(peer) = client.peer()
             && !is_trusted(&config, Some(peer))
         {
-            warn_about_untrusted_peer(&config, peer, &parts.headers);
-            remove_headers(&mut parts.headers, has_host);
+            warn_about_untrusted_peer(&config, peer, header);
+
+            // The caller tag must not cover a host that the upstream is not told. A lookup or a
+            // probe would ask one tenant, and its answer would be applied to the record of another.
+            remove_headers(&mut parts.headers, |name| {
+                matches!(name.as_str(), "forwarded" | "x-forwarded-host")
+            });
         }
 
         let cancel = CancelHeader::take(&mut parts.headers);
@@ -206,11 +207,6 @@ impl InboundHead {
             pseudonym: &proxy.pseudonym,
             version: self.parts.version,
         };
-        if let Some(peer) = self.peer
-            && !hop.trusted
-        {
-            warn_about_untrusted_peer(config, peer, &head.headers);
-        }
 
         let mut outbound = headers::rewrite_request(head, &hop, kind, config.upstream.settings())?;
         if let Some(route) = self.key_removing_route.get() {
@@ -264,11 +260,7 @@ pub(super) fn is_trusted(config: &ConfigSnapshot, peer: Option<IpAddr>) -> bool 
 /// Warns once that an untrusted peer's forwarding header, such as `X-Forwarded-Proto`, is dropped.
 /// If the peer is a load balancer that ends TLS, the upstream then sees plain HTTP, and may
 /// redirect in a loop.
-fn warn_about_untrusted_peer(config: &ConfigSnapshot, peer: IpAddr, request_headers: &HeaderMap) {
-    let Some(header) = request_headers.keys().find(|name| needs_trust(name)) else {
-        return;
-    };
-
+fn warn_about_untrusted_peer(config: &ConfigSnapshot, peer: IpAddr, header: &HeaderName) {
     config.untrusted_peer_warning.call_once(|| {
         let mut networks = config.settings.trusted_proxies.clone();
         networks.push(peer.into());
@@ -296,7 +288,10 @@ fn needs_trust(name: &HeaderName) -> bool {
 
 /// Returns whether `name` suggests an idempotency key, as `X-Idempotency-Key` does.
 pub(super) fn is_key_like(name: &HeaderName) -> bool {
-    name.as_str().contains("idempoten")
+    // This runs for every header of a request without a key, and `str::contains` costs several
+    // times as much on such short text.
+    let mut windows = name.as_str().as_bytes().array_windows();
+    windows.any(|window| window == b"idempoten")
 }
 
 /// Returns whether `name` suggests an idempotency key, but is not in `key.sources`.

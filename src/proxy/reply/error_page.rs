@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 use http::{HeaderMap, header};
+use oncegate_core::idempotency::message::request::single_header;
 
 use super::weighted_members;
 
@@ -21,12 +22,21 @@ impl ProblemFormat {
     /// Chooses HTML for a browser's navigation, whose `Accept` lists both HTML and XHTML (Fetch
     /// §2.2.2). HTML alone is not enough, because Java's `HttpURLConnection` lists it by default.
     pub(crate) fn for_request(headers: &HeaderMap) -> Self {
+        const XHTML: &[u8] = b"application/xhtml+xml";
+
+        // This runs for every request, and the usual values of API clients need no parsing.
+        if let Ok(line) = single_header(headers, header::ACCEPT)
+            && line.is_none_or(|line| line.len() < XHTML.len())
+        {
+            return Self::Json;
+        }
+
         let accepts = |media_type: &[u8]| {
             weighted_members(headers, header::ACCEPT)
                 .any(|member| member.is_accepted && member.name.eq_ignore_ascii_case(media_type))
         };
 
-        if accepts(b"application/xhtml+xml") && accepts(b"text/html") {
+        if accepts(XHTML) && accepts(b"text/html") {
             Self::Html
         } else {
             Self::Json

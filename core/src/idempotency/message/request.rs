@@ -53,6 +53,11 @@ pub fn single_header(
     headers: &HeaderMap,
     name: impl AsHeaderName,
 ) -> Result<Option<&HeaderValue>, Repeated> {
+    // Most messages repeat no header at all, and `get` costs less than `get_all`.
+    if headers.len() == headers.keys_len() {
+        return Ok(headers.get(name));
+    }
+
     at_most_one(headers.get_all(name).iter())
 }
 
