@@ -14,7 +14,6 @@
 //! When any of a node's [`Drivers`] exits, all of its connections are replaced.
 
 pub(super) mod address;
-mod batching;
 pub(super) mod connect;
 pub(super) mod errors;
 mod per_worker;
@@ -23,10 +22,7 @@ pub(super) mod replica_wait;
 use std::{
     future::poll_fn,
     pin::Pin,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering},
-    },
+    sync::atomic::{AtomicU64, Ordering},
     task::Poll,
     time::Duration,
 };
@@ -40,10 +36,9 @@ use tokio::{
 
 use self::{
     address::Identified,
-    batching::WriteBatcher,
-    connect::{ConnectOptions, Drivers, open, open_batched},
+    connect::{ConnectOptions, Drivers, open},
     errors::to_store_error,
-    per_worker::connect_workers,
+    per_worker::{WorkerConnection, connect_workers},
     replica_wait::ReplicaWaitQueue,
 };
 use super::{info::info_field, setting_warning::SettingWarning};
@@ -66,35 +61,8 @@ pub(super) enum Size {
     Large,
 }
 
-/// A connection that combines the socket writes of concurrent commands, to save system calls.
-#[derive(Clone, Debug)]
-struct BatchedConnection {
-    connection: MultiplexedConnection,
-    batcher: WriteBatcher,
-    /// Whether a command was sent in this heartbeat interval. It is read only for a worker's
-    /// connection, which is pinged less often while it is unused.
-    is_used: Arc<AtomicBool>,
-}
-
-impl BatchedConnection {
-    async fn open(
-        endpoint: &RedisEndpoint,
-        options: &ConnectOptions,
-        drivers: &mut Drivers,
-    ) -> Result<Self, RedisError> {
-        let batcher = WriteBatcher::default();
-        let connection = open_batched(&batcher, endpoint, options, drivers).await?;
-        Ok(Self {
-            connection,
-            batcher,
-            is_used: Arc::default(),
-        })
-    }
-
-    async fn ping(&self) -> Result<(), RedisError> {
-        let mut connection = self.connection.clone();
-        cmd("PING").query_async(&mut connection).await
-    }
+async fn ping(connection: &MultiplexedConnection) -> Result<(), RedisError> {
+    cmd("PING").query_async(&mut connection.clone()).await
 }
 
 /// All connections to one node.
@@ -107,10 +75,10 @@ pub(super) struct NodeConnections {
     pub(super) endpoint: RedisEndpoint,
     /// The ID of the server process, or an empty string if `INFO` omits it.
     pub(super) run_id: String,
-    small: BatchedConnection,
-    large: BatchedConnection,
+    small: MultiplexedConnection,
+    large: MultiplexedConnection,
     /// Each worker's replacement for `small`, or `None` if it could not connect.
-    per_worker: Vec<Option<BatchedConnection>>,
+    per_worker: Vec<Option<WorkerConnection>>,
     /// `None` unless `store.wait_replicas` is set.
     replicas: Option<ReplicaWaitQueue>,
     /// The error with which Redis rejected the latest test of its write commands, or `None` if it
@@ -128,13 +96,11 @@ impl NodeConnections {
         options: &ConnectOptions,
     ) -> Result<(Self, Drivers), RedisError> {
         let mut drivers = Drivers::new();
-        let small = BatchedConnection::open(endpoint, options, &mut drivers).await?;
-        let large = BatchedConnection::open(endpoint, options, &mut drivers).await?;
+        let small = open(endpoint, options, &mut drivers).await?;
+        let large = open(endpoint, options, &mut drivers).await?;
 
-        let server = Identified::new(&small.connection, options).await?;
-        server
-            .expect_same_server(&large.connection, options)
-            .await?;
+        let server = Identified::new(&small, options).await?;
+        server.expect_same_server(&large, options).await?;
 
         let per_worker = connect_workers(endpoint, options, &server, &mut drivers).await;
         if per_worker.iter().any(Option::is_none) {
@@ -177,21 +143,19 @@ impl NodeConnections {
         size: Size,
         commands: &Pipeline,
     ) -> Result<Vec<Value>, RedisError> {
-        let batched = match size {
-            Size::Small => self.current_worker_connection().unwrap_or(&self.small),
-            Size::Large => &self.large,
+        let mut connection = match (size, self.current_worker_connection()) {
+            (Size::Small, Some(own)) => own.for_commands(),
+            (Size::Small, None) => self.small.clone(),
+            (Size::Large, _) => self.large.clone(),
         };
-        batched.is_used.store(true, Ordering::Relaxed);
-        let _in_flight = batched.batcher.enter();
 
         let skipped_replies = 0;
-        let mut connection = batched.connection.clone();
         connection
             .send_packed_commands(commands, skipped_replies, commands.len())
             .await
     }
 
-    fn current_worker_connection(&self) -> Option<&BatchedConnection> {
+    fn current_worker_connection(&self) -> Option<&WorkerConnection> {
         // Workers are numbered from 1, and all other threads have the number 0.
         let index = workers::current_index().checked_sub(1)?;
         self.per_worker.get(index)?.as_ref()
@@ -212,13 +176,13 @@ impl NodeConnections {
             warnings: _,
         } = self;
 
-        let batched = per_worker.iter().flatten().chain([small, large]);
-        batched.count() as u64 + 1
+        let for_commands = per_worker.iter().flatten().count() + [small, large].len();
+        for_commands as u64 + 1
     }
 
     /// Returns the small connection, regardless of the current thread.
     pub(super) fn connection(&self) -> MultiplexedConnection {
-        self.small.connection.clone()
+        self.small.clone()
     }
 
     /// Pings the small and the large connection at once, so that one `store.timeout` suffices.
@@ -226,7 +190,7 @@ impl NodeConnections {
     /// Each worker pings its own connection instead. Its I/O runs on the worker's thread, so from
     /// here a busy worker would look like an outage of Redis.
     pub(crate) async fn ping(&self) -> Result<(), StoreError> {
-        tokio::try_join!(self.small.ping(), self.large.ping()).map_err(to_store_error)?;
+        tokio::try_join!(ping(&self.small), ping(&self.large)).map_err(to_store_error)?;
         Ok(())
     }
 

@@ -18,10 +18,7 @@ use tokio::{
     time::timeout,
 };
 
-use super::{
-    batching::WriteBatcher,
-    errors::{TopologyKind, is_misconfiguration, not_redis, was_dropped},
-};
+use super::errors::{TopologyKind, is_misconfiguration, not_redis, was_dropped};
 use crate::{
     runtime::descriptors,
     store::{
@@ -110,24 +107,13 @@ impl ConnectOptions {
 /// Dropping the set closes the connections.
 pub(crate) type Drivers = JoinSet<()>;
 
-/// Connects, authenticates and selects the database, without write batching.
+/// Connects, authenticates and selects the database.
 pub(crate) async fn open(
     endpoint: &RedisEndpoint,
     options: &ConnectOptions,
     drivers: &mut Drivers,
 ) -> Result<MultiplexedConnection, RedisError> {
-    // No operation is ever registered with this batcher, so it never delays the driver.
-    open_batched(&WriteBatcher::default(), endpoint, options, drivers).await
-}
-
-/// Like [`open`], but batches the writes of concurrent operations.
-pub(super) async fn open_batched(
-    batcher: &WriteBatcher,
-    endpoint: &RedisEndpoint,
-    options: &ConnectOptions,
-    drivers: &mut Drivers,
-) -> Result<MultiplexedConnection, RedisError> {
-    let connection = log_in(batcher, endpoint, options, drivers).await?;
+    let connection = log_in(endpoint, options, drivers).await?;
 
     if options.database != 0 {
         // The `redis` crate could select the database, but its error does not distinguish a missing
@@ -142,7 +128,6 @@ pub(super) async fn open_batched(
 /// Connects with the first credentials that the server accepts. During a password rotation, it may
 /// accept only the old or only the new ones.
 async fn log_in(
-    batcher: &WriteBatcher,
     endpoint: &RedisEndpoint,
     options: &ConnectOptions,
     drivers: &mut Drivers,
@@ -158,7 +143,7 @@ async fn log_in(
     let connection = loop {
         // The future is boxed. Otherwise its TLS handshake state would enlarge the future of every
         // caller.
-        let attempt = Box::pin(open_as(credentials, batcher, endpoint, options, drivers));
+        let attempt = Box::pin(open_as(credentials, endpoint, options, drivers));
         let rejection = match attempt.await {
             Ok(connection) => break connection,
             // Other credentials may help after an error such as `WRONGPASS`, but not after a
@@ -180,7 +165,6 @@ async fn log_in(
 /// Connects and authenticates with `credentials`. Adds a driver only on success.
 async fn open_as(
     credentials: &Credentials,
-    batcher: &WriteBatcher,
     endpoint: &RedisEndpoint,
     options: &ConnectOptions,
     drivers: &mut Drivers,
@@ -203,7 +187,7 @@ async fn open_as(
 
     let setup = MultiplexedConnection::new_with_config(&info, stream, config);
     let (connection, driver) = with_timeout(options.timeout, setup).await?;
-    drivers.spawn(batcher.clone().run(Box::pin(driver)));
+    drivers.spawn(driver);
     Ok(connection)
 }
 
@@ -344,10 +328,8 @@ pub(crate) async fn detect_proxy(
 async fn closes_after_info(endpoint: &RedisEndpoint, options: &ConnectOptions) -> bool {
     // twemproxy also closes the connection after `SELECT`, and after `AUTH` with a username.
     let anonymous = Credentials::default();
-    let batcher = WriteBatcher::default();
     let mut drivers = Drivers::new();
-    let Ok(connection) = open_as(&anonymous, &batcher, endpoint, options, &mut drivers).await
-    else {
+    let Ok(connection) = open_as(&anonymous, endpoint, options, &mut drivers).await else {
         return false;
     };
 

@@ -2,10 +2,17 @@
 //!
 //! These connections only save time, so a worker that gets none uses the node's small connection.
 
-use std::{pin::pin, sync::atomic::Ordering, time::Duration};
+use std::{
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use futures_util::future::join_all;
-use redis::RedisError;
+use redis::{RedisError, aio::MultiplexedConnection};
 use tokio::{
     runtime::Handle,
     task::JoinSet,
@@ -13,10 +20,10 @@ use tokio::{
 };
 
 use super::{
-    BatchedConnection, HEARTBEAT_INTERVAL, MAX_MISSED_HEARTBEATS,
+    HEARTBEAT_INTERVAL, MAX_MISSED_HEARTBEATS,
     address::Identified,
-    connect::{ConnectOptions, Drivers},
-    with_deadline,
+    connect::{ConnectOptions, Drivers, open},
+    ping, with_deadline,
 };
 use crate::store::RedisEndpoint;
 
@@ -24,9 +31,11 @@ use crate::store::RedisEndpoint;
 /// command.
 const IDLE_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(30);
 
-struct WorkerConnection {
-    batched: BatchedConnection,
-    drivers: Drivers,
+#[derive(Clone, Debug)]
+pub(super) struct WorkerConnection {
+    connection: MultiplexedConnection,
+    /// Whether a command was sent in this heartbeat interval.
+    is_used: Arc<AtomicBool>,
 }
 
 /// Opens a connection on each worker's runtime. The entry of a worker that fails is `None`.
@@ -35,7 +44,7 @@ pub(super) async fn connect_workers(
     options: &ConnectOptions,
     server: &Identified,
     node_drivers: &mut Drivers,
-) -> Vec<Option<BatchedConnection>> {
+) -> Vec<Option<WorkerConnection>> {
     let attempts = options
         .workers
         .iter()
@@ -43,11 +52,7 @@ pub(super) async fn connect_workers(
 
     let mut per_worker = Vec::new();
     for opened in join_all(attempts).await {
-        let Some(WorkerConnection {
-            batched,
-            drivers: mut worker_drivers,
-        }) = opened
-        else {
+        let Some((connection, mut worker_drivers)) = opened else {
             per_worker.push(None);
             continue;
         };
@@ -57,19 +62,25 @@ pub(super) async fn connect_workers(
         node_drivers.spawn(async move {
             worker_drivers.join_next().await;
         });
-        per_worker.push(Some(batched));
+        per_worker.push(Some(connection));
     }
     per_worker
 }
 
 impl WorkerConnection {
+    /// Returns the connection, and marks it as used.
+    pub(super) fn for_commands(&self) -> MultiplexedConnection {
+        self.is_used.store(true, Ordering::Relaxed);
+        self.connection.clone()
+    }
+
     /// Returns `None` if the worker is blocked, connecting fails, or the server's `run_id` differs.
     async fn open_on(
         worker: &Handle,
         endpoint: &RedisEndpoint,
         options: &ConnectOptions,
         server: &Identified,
-    ) -> Option<Self> {
+    ) -> Option<(Self, Drivers)> {
         // A worker that cannot run even an empty task in time is blocked. Skipping it here keeps it
         // from delaying the whole node for the much longer `limit` below.
         let empty_task = worker.spawn(async {});
@@ -95,39 +106,41 @@ impl WorkerConnection {
         endpoint: RedisEndpoint,
         options: ConnectOptions,
         server: Identified,
-    ) -> Result<Self, RedisError> {
+    ) -> Result<(Self, Drivers), RedisError> {
         let mut drivers = Drivers::new();
-        let batched = BatchedConnection::open(&endpoint, &options, &mut drivers).await?;
-        server
-            .expect_same_server(&batched.connection, &options)
-            .await?;
+        let connection = open(&endpoint, &options, &mut drivers).await?;
+        server.expect_same_server(&connection, &options).await?;
+        let opened = Self {
+            connection,
+            is_used: Arc::default(),
+        };
 
         // This task exits if the connection hangs, so that the node's connections are replaced.
-        drivers.spawn(wait_until_unresponsive(batched.clone(), options.timeout));
-        Ok(Self { batched, drivers })
+        drivers.spawn(opened.clone().wait_until_unresponsive(options.timeout));
+        Ok((opened, drivers))
     }
-}
 
-/// Sends heartbeats, and returns after [`MAX_MISSED_HEARTBEATS`] of them have timed out in a row.
-async fn wait_until_unresponsive(batched: BatchedConnection, store_timeout: Duration) {
-    let mut missed = 0;
-    let mut pinged_at = Instant::now();
+    /// Sends heartbeats, and returns after [`MAX_MISSED_HEARTBEATS`] have timed out in a row.
+    async fn wait_until_unresponsive(self, store_timeout: Duration) {
+        let mut missed = 0;
+        let mut pinged_at = Instant::now();
 
-    while missed < MAX_MISSED_HEARTBEATS {
-        sleep(HEARTBEAT_INTERVAL).await;
+        while missed < MAX_MISSED_HEARTBEATS {
+            sleep(HEARTBEAT_INTERVAL).await;
 
-        let was_used = batched.is_used.swap(false, Ordering::Relaxed);
-        let is_idle = !was_used && missed == 0;
-        if is_idle && pinged_at.elapsed() < IDLE_HEARTBEAT_INTERVAL {
-            continue;
-        }
+            let was_used = self.is_used.swap(false, Ordering::Relaxed);
+            let is_idle = !was_used && missed == 0;
+            if is_idle && pinged_at.elapsed() < IDLE_HEARTBEAT_INTERVAL {
+                continue;
+            }
 
-        pinged_at = Instant::now();
-        let deadline = pinged_at + store_timeout;
-        match with_deadline(deadline, pin!(batched.ping())).await {
-            // Even an error shows that the connection does not hang.
-            Some(_) => missed = 0,
-            None => missed += 1,
+            pinged_at = Instant::now();
+            let deadline = pinged_at + store_timeout;
+            match with_deadline(deadline, pin!(ping(&self.connection))).await {
+                // Even an error shows that the connection does not hang.
+                Some(_) => missed = 0,
+                None => missed += 1,
+            }
         }
     }
 }
