@@ -14,6 +14,7 @@ use tempfile::TempDir;
 use crate::support::{
     example_api::{KillOnDrop, start_example_api},
     http1::DEADLINE,
+    panics::assert_no_panic,
     port::ReservedPort,
     postgres::PostgresServer,
     proxy::{binary, without_settings},
@@ -115,6 +116,10 @@ impl Terminal {
                 self.file("oncegate.log")
             );
         }
+
+        // A restart truncates the log, so checking it only at the end would miss a panic.
+        assert_no_panic(&self.file("oncegate.log"));
+        assert_no_panic(&output);
         output
     }
 
@@ -216,8 +221,7 @@ impl Drop for Terminal {
         let _ = self.shell.wait();
 
         if !thread::panicking() {
-            let log = self.file("oncegate.log");
-            assert!(!log.contains("a task panicked"), "{log}");
+            assert_no_panic(&self.file("oncegate.log"));
         }
     }
 }
