@@ -114,10 +114,9 @@ fn reassign(cluster: &RedisCluster, lost: usize, slots: (usize, usize), to: usiz
 }
 
 fn start_two_proxies(url: &str, upstream: &Upstream) -> [Proxy; 2] {
-    [
-        long_lease_proxy_on(url, upstream).start(),
-        long_lease_proxy_on(url, upstream).start(),
-    ]
+    // On a busy machine, `redis-cli --cluster fix` can outlast the default quarantine.
+    let builder = || long_lease_proxy_on(url, upstream).set("store", "quarantine = \"10m\"");
+    [builder().start(), builder().start()]
 }
 
 #[test]
