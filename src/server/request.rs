@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use http::{HeaderValue, Request, Response, StatusCode, Version, header, request::Parts};
+use http::{HeaderValue, Method, Request, Response, StatusCode, Version, header, request::Parts};
 use http_body::{Body as _, Frame, SizeHint};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
@@ -90,6 +90,7 @@ pub(super) fn handle(
 /// request.
 struct Delivery {
     version: Version,
+    is_head: bool,
     client: Arc<Client>,
     keep_alive: KeepAliveCheck,
     trailers: Trailers,
@@ -107,6 +108,7 @@ impl Delivery {
 
         Self {
             version,
+            is_head: head.method == Method::HEAD,
             client,
             keep_alive,
             trailers,
@@ -115,6 +117,11 @@ impl Delivery {
 
     /// Decides what becomes of the connection after `response`, and wraps its body.
     fn start(self, mut response: Response<Body>, mut guard: RequestGuard) -> Response<Body> {
+        // A response to HEAD has no content (RFC 9110 §9.3.2), which hyper ensures only on HTTP/1.
+        if self.is_head && self.version == Version::HTTP_2 {
+            *response.body_mut() = Body::default();
+        }
+
         let is_close_delimited = is_close_delimited(self.version, &response);
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             // The response keeps its `Connection: upgrade` header.

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use crate::support::{
     client::{Req, Response},
+    h2_client::H2Client,
     proxy::{Proxy, run_cli_in},
     sync::Latch,
     upstream::{Script, Upstream},
@@ -224,10 +225,15 @@ fn a_problem_for_a_head_request_has_no_body() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
     upstream.stop();
+
     let mut client = proxy.connect();
     let response = client.expect_usable(&Req::new("HEAD", "/"));
     assert_eq!(response.status, 502);
     client.expect_usable(&Req::new("HEAD", "/"));
+
+    let response = H2Client::connect(proxy.address()).send(H2Client::request("HEAD", "/"), b"");
+    assert_eq!(response.status, 502);
+    assert_eq!(response.body, b"");
 }
 
 #[test]
