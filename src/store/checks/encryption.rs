@@ -1,5 +1,7 @@
 //! Tries `store.encryption_key` on a few stored records, for `oncegate doctor`.
 
+use std::time::Duration;
+
 use oncegate_core::idempotency::{RecordId, record::codec};
 
 use crate::{
@@ -31,7 +33,7 @@ pub(crate) async fn diagnose(settings: &Settings) -> Option<Finding> {
             return Some(Finding::warning(CHECK, message, remedy));
         }
     };
-    rows.retain(|(id, row)| matches!(codec::response_offset(id, &row.bytes), Ok(Some(_))));
+    rows.retain(|(id, row)| has_response_to_replay(id, row));
 
     let encoder = RecordEncoder::new(&settings.keys);
     let mismatches: Vec<_> = rows
@@ -49,6 +51,14 @@ pub(crate) async fn diagnose(settings: &Settings) -> Option<Finding> {
     let remedy = "give every instance the same store.encryption_key, and keep an old key listed \
                   until its records have expired";
     Some(Finding::warning(CHECK, message, remedy))
+}
+
+/// No client gets the response of a record that was written in shadow mode.
+fn has_response_to_replay(id: &RecordId, row: &Row) -> bool {
+    let summary = codec::decode_summary(id, &row.bytes, Duration::ZERO);
+
+    summary.is_ok_and(|summary| !summary.route.is_shadow())
+        && matches!(codec::response_offset(id, &row.bytes), Ok(Some(_)))
 }
 
 async fn sample(settings: &Settings) -> Result<Vec<(RecordId, Row)>, BoxError> {

@@ -263,6 +263,10 @@ fn tutorial_enforces_its_route_with_its_final_hash_key() {
     );
     assert!(!config.contains("shadow"), "{config}");
 
+    // The unencrypted records of shadow mode are never replayed.
+    let findings = terminal.run("oncegate doctor");
+    assert!(!findings.contains("store encryption"), "{findings}");
+
     // The final file still finds the records that were written since it began to enforce.
     terminal.start_oncegate();
     terminal.expect("./pay alice $KEY A-2", "Idempotency-Status: replayed");
