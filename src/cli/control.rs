@@ -45,11 +45,12 @@ pub(super) fn reload(args: &ReloadArgs) -> Result<Exit, CliError> {
 fn describe_reload(reloaded: &Reloaded) -> String {
     let mut text = match &reloaded.file {
         Some(file) if reloaded.file_changed => format!("reloaded {file}\n"),
-        Some(file) => format!(
+        Some(file) if reloaded.changes.is_empty() => format!(
             "{file} is unchanged; secrets and certificates were read again\n  \
              hint: if you have edited it, the instance sees another copy. In a container, mount \
              the file's directory instead of the file\n"
         ),
+        Some(file) => format!("{file} is unchanged; the files that it names were read again\n"),
         None => {
             "the instance has no configuration file; its token file was read again\n".to_owned()
         }

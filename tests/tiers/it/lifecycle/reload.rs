@@ -346,7 +346,7 @@ fn reload_command_prints_the_errors_of_the_instance() {
         proxy
             .reload_command(&proxy.config.toml(), &[])
             .stdout
-            .contains("is unchanged")
+            .contains("is unchanged; secrets and certificates were read again\n  hint:")
     );
 
     proxy.sigterm();
@@ -371,6 +371,7 @@ fn reload_of_an_unchanged_file_says_so_and_rereads_secrets() {
         "{stdout}"
     );
     assert!(stdout.ends_with("  admin.token changed\n"), "{stdout}");
+    assert!(!stdout.contains("hint:"), "{stdout}");
 
     proxy.wait_log_text("the file is unchanged");
     assert_eq!(
