@@ -182,6 +182,19 @@ fn late_click_is_not_sent_with_the_key_of_the_next_order() {
 }
 
 #[test]
+fn form_that_another_tab_stores_during_the_search_is_found() {
+    let api = start_api();
+    let proxy = Proxy::builder(&api).start();
+    let customer = Customer::of(&proxy);
+    customer.submit(json!({ "device": 2, "card": "valid" }));
+
+    let result = customer.submit(json!({ "card": "another", "lateCard": "valid" }));
+
+    assert_eq!(result, "201 replayed for valid, new keys: 0");
+    assert_eq!(api.requests().len(), 1);
+}
+
+#[test]
 fn edited_form_gets_the_result_of_the_lost_response() {
     for (first_card, expected) in [
         ("valid", "201 replayed for valid, new keys: 0"),

@@ -44,16 +44,22 @@ const orders = {};
 /**
  * Submits the order of `device` with the documented `submitOrder`, `clicks` times at once. With `isLost`, every
  * response is lost. Every error except "already paid" counts as harmless, so that only the function's own checks keep
- * the key. With `nextKey`, the shop stores a new order in place of this one while the request is under way.
+ * the key. With `nextKey`, the shop stores a new order in place of this one while the request is under way. With
+ * `lateCard`, another tab stores a form with that card during the second request.
  */
-async function documentedOrder({ url, key, card, device = 1, clicks = 1, isLost, nextKey, recipe }) {
-  const loseResponse = async (...request) => {
-    await fetch(...request);
-    throw new TypeError("fetch failed");
+async function documentedOrder({ url, key, card, device = 1, clicks = 1, isLost, nextKey, lateCard, recipe }) {
+  let requests = 0;
+  const send = async (...request) => {
+    requests++;
+    if (lateCard && requests === 2) shop.save({ key, sent: [...shop.load().sent, { card: lateCard }] });
+
+    const response = await fetch(...request);
+    if (isLost) throw new TypeError("fetch failed");
+    return response;
   };
   const submitOrder = new Function("setTimeout", "fetch", `${recipe}; return submitOrder`)(
     (resolve) => setTimeout(resolve, 100),
-    isLost ? loseResponse : fetch,
+    send,
   );
 
   orders[device] ??= { key, sent: [] };
