@@ -168,6 +168,18 @@ impl RouteTable {
         Reachability::HiddenBy(covering)
     }
 
+    /// Returns the route's mode, or `Off` for a `[defaults]` that has no request left to protect.
+    pub fn effective_mode(&self, route: &Route) -> Mode {
+        if route.template().is_some() {
+            return route.policy.mode;
+        }
+
+        match self.reachability(route) {
+            Reachability::Reachable => route.policy.mode,
+            Reachability::NoMethods | Reachability::HiddenBy(_) => Mode::Off,
+        }
+    }
+
     /// Reads the fields of every route that [`admit`](Self::admit) could select for a request, in
     /// one pass over its `body`.
     pub fn read_fields<'a>(&'a self, head: &RequestHead<'a>, body: &'a [u8]) -> Fields<'a> {

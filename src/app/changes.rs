@@ -82,7 +82,7 @@ fn describe_routes(old: &Settings, new: &Settings) -> Vec<String> {
     let mut lines = Vec::new();
     for route in new.routes.all() {
         let name = &route.name.0;
-        let mode = route.policy.mode.as_str();
+        let mode = new.routes.effective_mode(route).as_str();
         match mode_in(old, name) {
             None => lines.push(format!("route {name}: added in {mode} mode")),
             Some(old_mode) if old_mode == mode => {}
@@ -104,5 +104,5 @@ fn mode_in(settings: &Settings, name: &str) -> Option<&'static str> {
         .routes
         .all()
         .find(|route| &*route.name.0 == name)
-        .map(|route| route.policy.mode.as_str())
+        .map(|route| settings.routes.effective_mode(route).as_str())
 }

@@ -10,7 +10,7 @@ use oncegate_core::{
         WallMillis,
         policy::{Mode, OnUnknown, risk::Risk},
     },
-    routes::{Reachability, Route, RouteTable},
+    routes::Route,
 };
 
 use super::{ConfigSnapshot, Proxy};
@@ -72,7 +72,7 @@ impl Proxy {
         route: &Arc<Route>,
         now: WallMillis,
     ) -> RouteReport {
-        let mode = effective_mode(&config.routes, route);
+        let mode = config.routes.effective_mode(route);
         let answers = config.recent_answers(route);
 
         let mut report = RouteReport {
@@ -126,18 +126,6 @@ impl Proxy {
                 probe::lost_response(plan, &history, now)
             }
         };
-    }
-}
-
-/// Returns the route's mode, or `Off` for a `[defaults]` that is left with no request to protect.
-fn effective_mode(table: &RouteTable, route: &Route) -> Mode {
-    if route.template().is_some() {
-        return route.policy.mode;
-    }
-
-    match table.reachability(route) {
-        Reachability::Reachable => route.policy.mode,
-        Reachability::NoMethods | Reachability::HiddenBy(_) => Mode::Off,
     }
 }
 

@@ -79,7 +79,10 @@ fn reload_enforces_and_only_the_same_session_gets_the_replay_with_its_cookie() {
     let proxy = Proxy::with_printed_file(&shop.url(), &forms_guide::file());
 
     let reload = proxy.reload_command(&forms_guide::enforcing_file(), &[]);
-    assert!(reload.stdout.contains("shadow -> enforce"), "{reload:?}");
+    assert_eq!(
+        reload.stdout,
+        "reloaded oncegate.toml\n  route checkout: shadow -> enforce\n  defaults.mode changed\n"
+    );
 
     proxy.send(&form("alice", "token=a")).assert_executed(302);
     let replay = proxy.send(&form("alice", "token=a"));
