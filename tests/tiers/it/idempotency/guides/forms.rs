@@ -7,7 +7,7 @@ use crate::support::{
     client::Req,
     forms_guide,
     proxy::Proxy,
-    repo::read_repo_file,
+    repo::{code_blocks, read_repo_file},
     report,
     upstream::{Script, Upstream},
 };
@@ -172,4 +172,23 @@ fn confirmation_with_307_is_replayed_only_if_it_is_stored() {
 
         assert_eq!(shop.executions(CHECKOUT), orders);
     }
+}
+
+#[test]
+fn hidden_field_is_one_order_although_the_shop_rewrites_its_cookie() {
+    let shop = shop();
+    let files = code_blocks("docs/guides/key-sources.md", "toml");
+    let file = files.iter().find(|file| file.contains("submission_id"));
+    let file = file.unwrap().replace("/checkout", CHECKOUT);
+    let proxy = Proxy::with_printed_file(&shop.url(), &file.replace(":session", ":sessionid"));
+
+    let click = form("first", "submission_id=a");
+    proxy.send(&click).assert_executed(302);
+    let replay = proxy.send(&click);
+    replay.assert_replayed(302);
+    assert_eq!(replay.header("set-cookie"), Some("order=1"));
+
+    let late_click = proxy.send(&form("rewritten", "submission_id=a"));
+    assert_eq!(late_click.problem_type(), "caller-changed");
+    assert_eq!(shop.executions(CHECKOUT), 1);
 }
