@@ -374,6 +374,8 @@ async fn report(State(admin): State<Arc<Admin>>) -> Json<Report> {
 
     let risks = admin.store.durability_risks().into_iter();
     report.notes.extend(risks.map(problems::not_durable));
+
+    report.summary.present = report.present();
     Json(report)
 }
 

@@ -1,5 +1,7 @@
 //! The document that `GET /report` returns, and that `oncegate report` and the console show.
 
+mod present;
+
 use std::{collections::BTreeMap, time::Duration};
 
 use oncegate_core::idempotency::shadow::ShadowStats;
@@ -15,6 +17,10 @@ pub(crate) const ALL_OFF: &str = "no route enforces or shadows, so nothing is pr
 /// The remedy for [`ALL_OFF`].
 pub(crate) const ALL_OFF_REMEDY: &str =
     "set `mode` to `enforce` or `shadow` in `[defaults]` or a `[[route]]`";
+
+/// The remedy for unknown outcomes.
+pub(crate) const UNKNOWN_REMEDY: &str =
+    "use the console or `oncegate keys` (docs/guides/unknown-outcomes.md)";
 
 /// The minutes that a route's recent answers cover, including the current one.
 pub(crate) const RECENT_MINUTES: usize = 15;
@@ -53,6 +59,9 @@ impl Report {
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub(crate) struct Summary {
     pub(crate) headline: String,
+    /// What is wrong now, with the most urgent first. It has each fact once.
+    pub(crate) present: Vec<Concern>,
+    pub(crate) repeats: Repeats,
     /// The kinds of answers that have occurred, in the order in which a chart stacks them.
     pub(crate) chart: Vec<Series>,
     /// The protected requests that got neither a 2xx nor a form redirect.
@@ -63,16 +72,36 @@ pub(crate) struct Summary {
     pub(crate) predictions: Vec<Prediction>,
 }
 
-/// What a client got. The first three are a 2xx or a form redirect.
+/// A finding that is shown directly after the headline.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub(crate) struct Concern {
+    #[serde(flatten)]
+    pub(crate) finding: Finding,
+    /// Null if it concerns the whole instance.
+    pub(crate) route: Option<String>,
+    /// Whether it stands for a problem, which fails `oncegate report --check`.
+    pub(crate) is_problem: bool,
+}
+
+/// The repeated requests that were kept from the API.
+#[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
+pub(crate) struct Repeats {
+    pub(crate) count: u64,
+    /// What they got instead, such as `3 got a replay`.
+    pub(crate) text: String,
+}
+
+/// The kind of an answer, which decides its color in the console.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum AnswerClass {
     Executed,
-    Replayed,
+    Repeat,
     Unprotected,
     Other,
+    Unknown,
     ServerError,
 }
 
@@ -105,7 +134,8 @@ pub(crate) struct RouteReport {
     pub(crate) name: String,
     #[schemars(extend("enum" = ["enforce", "shadow", "off"]))]
     pub(crate) mode: String,
-    /// Whether people are shown the route. One that is off needs a problem or a note for that.
+    /// Whether people are shown the route. One that is off, or an idle `_defaults`, needs a
+    /// problem or a note for that.
     pub(crate) listed: bool,
     /// What requests with a key have got in the last 15 minutes, with the largest group first.
     pub(crate) recent: Vec<AnswerGroup>,
@@ -133,6 +163,8 @@ pub(crate) struct AnswerGroup {
     pub(crate) cause: Option<String>,
     /// Whether the client had closed its connection, and so probably did not get the answer.
     pub(crate) client_closed: bool,
+    /// Whether these repeated an earlier request, and were kept from the API.
+    pub(crate) repeat: bool,
     pub(crate) count: u64,
     /// When the latest of them ended, in RFC 3339 format.
     #[schemars(extend("format" = "date-time"))]
@@ -141,7 +173,7 @@ pub(crate) struct AnswerGroup {
     pub(crate) by_minute: [u64; RECENT_MINUTES],
 }
 
-#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub(crate) struct Requests {
     pub(crate) executed: u64,
     pub(crate) server_errors: u64,
@@ -155,7 +187,7 @@ pub(crate) struct Requests {
 }
 
 /// One statement of the report. `kind` is for scripts, and the rest is for people.
-#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub(crate) struct Finding {
     pub(crate) kind: String,
     pub(crate) message: String,

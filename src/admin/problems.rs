@@ -6,7 +6,7 @@ use oncegate_core::idempotency::WallMillis;
 
 use super::readiness::NotReady;
 use crate::{
-    report::{Finding, INCIDENT_PERIOD},
+    report::{Finding, INCIDENT_PERIOD, UNKNOWN_REMEDY},
     runtime::descriptors,
     store::checks::unresolved::UnknownCount,
     telemetry::timestamp,
@@ -73,9 +73,7 @@ pub(super) fn unresolved(unknown: UnknownCount) -> Option<Finding> {
         "{bound}{} {outcomes} unknown, and the oldest is {age} old",
         totals.count
     );
-    let remedy = "resolve them in the console, or with `oncegate keys` \
-         (docs/guides/unknown-outcomes.md)";
-    Some(Finding::new("unresolved", message).remedy(remedy))
+    Some(Finding::new("unresolved", message).remedy(UNKNOWN_REMEDY))
 }
 
 #[cfg(test)]

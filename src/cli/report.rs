@@ -2,7 +2,7 @@
 
 mod recent;
 
-use std::{cmp::Reverse, collections::BTreeMap, slice};
+use std::{cmp::Reverse, collections::BTreeMap};
 
 use oncegate_core::idempotency::shadow::ShadowStats;
 use serde_json::json;
@@ -17,10 +17,8 @@ use crate::report::{Finding, Report, Requests, RouteReport, requests};
 
 /// Show what clients are getting, an instance's problems, and the counts of each route
 ///
-/// Starts with what requests with a key got in the last 15 minutes. The rest covers one instance
-/// since its startup. For each route, also shows what happens if the API does not answer, or in
-/// shadow mode what enforcing would have done. With `log.path = true`, lists the busiest paths that
-/// matched no route.
+/// Starts with what requests with a key got in the last 15 minutes, and with what is wrong now. The
+/// counts of each route cover one instance since its startup.
 ///
 /// The kinds of problems and notes are experimental, and may change in a minor release.
 ///
@@ -48,7 +46,8 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     };
 
     if args.check && report.problem_count() > 0 {
-        return Err(CliError::failed(problems_text(&report)));
+        let problems = output::pluralize(report.problem_count(), "problem");
+        return Err(CliError::failed(format!("{problems} found")));
     }
     Ok(printed)
 }
@@ -56,38 +55,28 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
 fn render(report: &Report) -> String {
     let mut text = recent::render(&report.summary);
 
-    if report.problem_count() > 0 {
-        text += &format!("\n{}\n", problems_text(report));
-        text += &findings_text("problem", &report.problems);
-        for route in &report.routes {
-            let label = format!("{} has a problem", route.name.escape_debug());
-            text += &findings_text(&label, &route.problems);
-        }
-    }
-    if report.unknown_records > 0 {
-        let unknown = output::pluralize(report.unknown_records, "unknown outcome");
-        text += &format!("\n{unknown} to resolve\n");
-    }
-
     text += &format!("\nSince the start at {}", report.since);
     if let Some(id) = &report.store_id {
         text += &format!(" (store ID {})", id.escape_debug());
     }
-    text += ":\n";
-    text += &findings_text("note", &report.notes);
 
+    let mut details = String::new();
+    for note in report.other_notes() {
+        details += &finding_text("note", note);
+    }
     for route in report.routes.iter().filter(|route| route.listed) {
-        text += &route_text(route);
+        details += &route_text(route);
+    }
+
+    if details.is_empty() {
+        text += ": nothing to report\n";
+    } else {
+        text += &format!(":\n{details}");
     }
     if !report.unmatched.is_empty() {
         text += &unmatched_text(&report.unmatched);
     }
     text
-}
-
-fn problems_text(report: &Report) -> String {
-    let problems = output::pluralize(report.problem_count(), "problem");
-    format!("{problems} found")
 }
 
 fn unmatched_text(counts: &BTreeMap<String, u64>) -> String {
@@ -103,10 +92,11 @@ fn unmatched_text(counts: &BTreeMap<String, u64>) -> String {
 }
 
 fn route_text(route: &RouteReport) -> String {
-    let mut text = format!("{} ({})\n", route.name.escape_debug(), route.mode);
+    let mut text = format!("{} ({})", route.name.escape_debug(), route.mode);
 
-    if let Some(counts) = &route.requests {
-        text += &counts_text(counts);
+    match &route.requests {
+        Some(counts) => text += &counts_text(counts),
+        None => text.push('\n'),
     }
     if let Some(stats) = &route.shadow {
         text += &predictions_text(stats);
@@ -117,18 +107,21 @@ fn route_text(route: &RouteReport) -> String {
         text += &format!("  requests without a key had the header `{header}`\n");
     }
 
-    if route.lost_response.kind != "unprotected" {
-        let setting = slice::from_ref(&route.lost_response);
-        text += &findings_text("if the API does not answer", setting);
+    let is_default = matches!(&*route.lost_response.kind, "operator" | "unprotected");
+    if !is_default {
+        text += &finding_text("if the API does not answer", &route.lost_response);
     }
-    text += &findings_text("note", &route.notes);
+    for note in &route.notes {
+        text += &finding_text("note", note);
+    }
     text
 }
 
+/// Returns the rest of the route's first line, and a line for each kind of rejection.
 fn counts_text(counts: &Requests) -> String {
     let totals = [
         ("executed", counts.executed),
-        ("stored server errors", counts.server_errors),
+        ("with a stored server error", counts.server_errors),
         ("replayed", counts.replayed),
         ("released", counts.released),
         ("unknown", counts.unknown),
@@ -138,26 +131,25 @@ fn counts_text(counts: &Requests) -> String {
     let nonzero: Vec<_> = totals
         .iter()
         .filter(|(_label, count)| *count > 0)
-        .map(|(label, count)| format!("{label}: {count}"))
+        .map(|(label, count)| format!("{count} {label}"))
         .collect();
 
     let mut text = String::new();
     if !nonzero.is_empty() {
-        text += &format!("  {}\n", nonzero.join(", "));
+        text += &format!(": {}", nonzero.join(", "));
     }
+    text.push('\n');
+
     for (problem_type, count) in &counts.rejected {
         text += &format!("  rejected with {problem_type}: {count}\n");
     }
     text
 }
 
-fn findings_text(label: &str, findings: &[Finding]) -> String {
-    let mut text = String::new();
-    for finding in findings {
-        text += &format!("  {label}: {}\n", finding.message);
-        if let Some(remedy) = &finding.remedy {
-            text += &format!("    {remedy}\n");
-        }
+fn finding_text(label: &str, finding: &Finding) -> String {
+    let mut text = format!("  {label}: {}\n", finding.message);
+    if let Some(remedy) = &finding.remedy {
+        text += &format!("    {remedy}\n");
     }
     text
 }

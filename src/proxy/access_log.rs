@@ -398,6 +398,7 @@ impl Drop for AccessLog {
                 problem: self.problem,
                 cause: self.cause,
                 client_closed: self.client_closed,
+                repeat: recent::is_repeat(self.outcome),
             };
             recent_answers.add(answer, self.outcome, timestamp::now());
         }

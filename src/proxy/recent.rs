@@ -45,6 +45,18 @@ pub(super) fn is_form_redirect(status: Option<u16>, outcome: Option<&str>) -> bo
         && matches!(outcome, Some("executed" | "replayed" | "unprotected"))
 }
 
+/// Returns whether a request repeated an earlier one, and was kept from the API for that reason.
+pub(super) fn is_repeat(outcome: RequestOutcome) -> bool {
+    matches!(
+        outcome,
+        RequestOutcome::Replayed
+            | RequestOutcome::Waited
+            | RequestOutcome::Conflict
+            | RequestOutcome::UnknownBlocked
+            | RequestOutcome::NotStored
+    )
+}
+
 /// Returns whether the recent answers reach back to `time`.
 pub(super) fn covers(time: WallMillis, now: WallMillis) -> bool {
     minute_of(now) < minute_of(time) + RECENT_MINUTES as u64
@@ -62,6 +74,7 @@ pub(super) struct Answer {
     pub(super) problem: Option<&'static str>,
     pub(super) cause: Option<&'static str>,
     pub(super) client_closed: bool,
+    pub(super) repeat: bool,
 }
 
 impl Answer {
@@ -166,6 +179,7 @@ impl RecentAnswers {
                 problem: answer.problem.map(str::to_owned),
                 cause: answer.cause.map(str::to_owned),
                 client_closed: answer.client_closed,
+                repeat: answer.repeat,
                 count,
                 last_at: timestamp::rfc3339(group.last_at),
                 by_minute,
@@ -251,6 +265,7 @@ mod tests {
         problem: None,
         cause: None,
         client_closed: false,
+        repeat: false,
     };
 
     const UNAVAILABLE: Answer = Answer {

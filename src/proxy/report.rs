@@ -3,23 +3,28 @@
 mod probe;
 mod summary;
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use oncegate_core::{
     idempotency::{
         WallMillis,
         policy::{Mode, OnUnknown, risk::Risk},
+        shadow::ShadowStats,
     },
     routes::Route,
 };
+use tokio::time::Instant;
 
 use super::{ConfigSnapshot, Proxy};
 use crate::{
-    report::{ALL_OFF, ALL_OFF_REMEDY, Finding, Report, RouteReport, requests},
+    report::{ALL_OFF, ALL_OFF_REMEDY, Finding, Report, Requests, RouteReport, requests},
     runtime::{boot_time::BootTime, descriptors},
     telemetry::timestamp,
     upstream::Upstream,
 };
+
+/// Running executions are reported once the oldest has run this long.
+const SLOW_EXECUTION: Duration = Duration::from_secs(5);
 
 impl Proxy {
     /// Returns the report, without the problems of the store, which the admin API adds.
@@ -32,12 +37,15 @@ impl Proxy {
             .map(|route| self.route_report(&config, route, now))
             .collect();
 
+        let mut running = self.in_flight.running_since();
+        running.extend(self.shadow.in_flight.running_since());
+
         let mut report = Report {
             since: timestamp::rfc3339(self.metrics.started_at),
             now: timestamp::rfc3339(now),
             store_id: self.store.id(),
-            notes: self.general_notes(&config),
-            summary: summary::summarize(&routes, self.metrics.started_at, now),
+            notes: self.general_notes(&config, &running),
+            summary: summary::summarize(&routes, running.len(), self.metrics.started_at, now),
             routes,
             ..Report::default()
         };
@@ -45,8 +53,9 @@ impl Proxy {
         report
     }
 
-    fn general_notes(&self, config: &ConfigSnapshot) -> Vec<Finding> {
-        let mut notes = upstream_notes(&config.upstream);
+    fn general_notes(&self, config: &ConfigSnapshot, running: &[Instant]) -> Vec<Finding> {
+        let mut notes = upstream_notes(&config.upstream, self.in_flight.waiters());
+        notes.extend(running_note(running));
 
         if config.routes.is_all_off() {
             notes.push(Finding::new("all-off", ALL_OFF).remedy(ALL_OFF_REMEDY));
@@ -102,7 +111,8 @@ impl Proxy {
         }
 
         let has_findings = !report.problems.is_empty() || !report.notes.is_empty();
-        report.listed = mode != Mode::Off || has_findings;
+        let is_idle_defaults = route.template().is_none() && is_idle(&report);
+        report.listed = has_findings || (mode != Mode::Off && !is_idle_defaults);
         report
     }
 
@@ -129,40 +139,60 @@ impl Proxy {
     }
 }
 
-fn upstream_notes(upstream: &Upstream) -> Vec<Finding> {
-    let unreachable = |message| {
-        Finding::new("upstream-unreachable", message)
-            .remedy("check the API and `upstream.url`, or run `oncegate doctor`")
-    };
-    let mut notes = Vec::new();
+/// Returns whether a route has counted no request since the start.
+fn is_idle(route: &RouteReport) -> bool {
+    let (requests, shadow) = (route.requests.as_ref(), route.shadow.as_ref());
 
+    requests.is_none_or(|counts| *counts == Requests::default())
+        && shadow.is_none_or(|counts| *counts == ShadowStats::default())
+}
+
+/// `running` has the start of each running execution.
+fn running_note(running: &[Instant]) -> Option<Finding> {
+    let oldest = running.iter().min()?.elapsed();
+    if oldest < SLOW_EXECUTION {
+        return None;
+    }
+
+    let age = summary::duration_text(oldest);
+    let message = match running.len() {
+        1 => format!("1 request has been running at the API for {age}"),
+        count => format!("{count} requests are running at the API, the oldest for {age}"),
+    };
+    Some(Finding::new("still-running", message))
+}
+
+fn upstream_notes(upstream: &Upstream, waiters: usize) -> Vec<Finding> {
     let Some(availability) = upstream.availability() else {
-        if upstream.is_unreachable() {
-            notes.push(unreachable(
-                "the API was unreachable at the latest attempt to connect",
-            ));
-        }
-        return notes;
+        let message = "the API was unreachable at the latest attempt to connect";
+        let note = Finding::new("upstream-unreachable", message)
+            .remedy("check the API and `upstream.url`, or run `oncegate doctor`");
+        return Vec::from_iter(upstream.is_unreachable().then_some(note));
     };
 
     // No check can run then, so the results may be old, and the report has that as a problem.
     if descriptors::are_exhausted() {
-        return notes;
-    }
-
-    if availability.is_outage() {
-        notes.push(unreachable(
-            "the API is down, so protected requests wait or get 502",
-        ));
+        return Vec::new();
     }
 
     let results = availability.results();
-    for result in &results {
-        if result.needs_attention(&results) {
-            let note = Finding::new("health-check", result.to_string());
-            notes.push(note.remedy(result.answer.remedy()));
-        }
+    let failed = results
+        .iter()
+        .filter(|result| result.needs_attention(&results));
+    if !availability.is_outage() {
+        return failed
+            .map(|result| {
+                Finding::new("health-check", result.to_string()).remedy(result.answer.remedy())
+            })
+            .collect();
     }
 
-    notes
+    let message = match waiters {
+        0 => "the API is down".to_owned(),
+        1 => "the API is down, and 1 request is waiting".to_owned(),
+        count => format!("the API is down, and {count} requests are waiting"),
+    };
+    let mut advice: Vec<_> = failed.map(ToString::to_string).collect();
+    advice.push("check the API and `upstream.health_uri`".to_owned());
+    vec![Finding::new("upstream-unreachable", message).remedy(&advice.join("; "))]
 }

@@ -37,7 +37,10 @@ use super::{
     body::{Body, MemoryBudget, Upload},
     limits,
     passthrough::{self, ForwardOutcome, ForwardResult},
-    protect::identify::{self, Identified, from_request, with_forward_auth},
+    protect::{
+        identify::{self, Identified, from_request, with_forward_auth},
+        inflight::InFlightTable,
+    },
     reply::problem::cause,
     request::{self, InboundHead, RequestContext, key_forwarding},
 };
@@ -57,6 +60,8 @@ pub(super) struct ShadowState {
     /// The memory budget for bodies that must be buffered to compute their fingerprint. It is
     /// separate from the main budget so that enforcing routes are unaffected.
     memory: MemoryBudget,
+    /// The observed requests that the upstream has not answered yet. Only the report reads it.
+    pub(super) in_flight: Arc<InFlightTable>,
 }
 
 impl ShadowState {
@@ -64,6 +69,7 @@ impl ShadowState {
         Self {
             permits: Arc::new(Semaphore::new(MAX_OBSERVED_REQUESTS)),
             memory: MemoryBudget::new(body_memory / MEMORY_DIVISOR),
+            in_flight: Arc::default(),
         }
     }
 

@@ -2,7 +2,7 @@
 
 import { request, storeRole } from "./api.js";
 import { byId, element, pluralize, relativeTime, routeLabel, svgElement, withCode } from "./dom.js";
-import { recentAnswers } from "./recent.js";
+import { headline, recentAnswers } from "./recent.js";
 
 export const POLL_SECONDS = 5;
 
@@ -18,22 +18,44 @@ const AFTER_NO_ANSWER = {
   automatic: "oncegate asks the API whether the request ran, and sends a retry only if it did not.",
 };
 
+/** The console's own views, which replace the report's advice to run a command. */
+const UNKNOWN_VIEW = { href: "#unknown", text: "Review the unknown outcomes" };
+const VIEWS = {
+  unresolved: UNKNOWN_VIEW,
+  "unknown-outcomes": UNKNOWN_VIEW,
+  "server-errors": { href: "#errors", text: "Review the server errors" },
+};
+
+/** The color of each problem type, as in the chart. Any other type is the client's mistake. */
+const REJECTION_TONES = {
+  "in-progress": "repeat",
+  "response-not-stored": "repeat",
+  "outcome-unknown": "unknown",
+  "upstream-unreachable": "server-error",
+  "upstream-timeout": "server-error",
+  "store-unavailable": "server-error",
+  "identity-unavailable": "server-error",
+  overloaded: "server-error",
+  draining: "server-error",
+  "loop-detected": "server-error",
+  "not-implemented": "server-error",
+};
+
 export async function refreshOverview() {
   let failure = "";
   try {
     const [overview, report] = await Promise.all([request("overview"), request("report")]);
     // A reload of the configuration can give the token another role.
     storeRole(overview.role);
+    byId("headline").replaceChildren(...headline(report.summary));
+    showFindings(report, overview.reasons);
     byId("recent").replaceChildren(...recentAnswers(report));
-    showFindings(report);
     showUnknownCount(report.unknown_records);
     showInstance(overview);
     showRoutes(report.routes.filter((route) => route.listed), overview.configuration.routes);
   } catch (error) {
     failure = `${error.message} The figures below are out of date.`;
-    byId("recent").replaceChildren();
-    byId("findings").replaceChildren();
-    showHealth("Unreachable", "error");
+    for (const id of ["headline", "present", "recent", "notes"]) byId(id).replaceChildren();
   }
 
   byId("overview-error").textContent = failure;
@@ -45,40 +67,23 @@ function showUnknownCount(count) {
   byId("unknown-badge").hidden = !count;
 }
 
-/** `tone` is the CSS class that gives the text a color. */
-function showHealth(text, tone) {
-  byId("health").textContent = text;
-  byId("health").className = tone;
+/** `reasons` says why the instance is not ready. The report has only those of the store. */
+function showFindings({ summary: { present }, notes }, reasons) {
+  const notReady = reasons
+    .filter((reason) => !present.some(({ message }) => message.includes(reason)))
+    .map((reason) => finding("error", { message: `this instance is not ready (${reason})` }));
+  byId("present").replaceChildren(...notReady, ...present.map(concern));
+
+  const otherNotes = notes.filter(({ kind }) => !present.some((shown) => shown.kind === kind));
+  byId("notes").replaceChildren(...otherNotes.map(note));
 }
 
-/** Shows the problems of the instance and of all routes, the unknown outcomes, and the notes. */
-function showFindings(report) {
-  const { problems, notes, routes } = report;
-
-  const nodes = problems.map((problem) => finding("Problem", "notice error", problem));
-  for (const route of routes) {
-    const label = `Problem in ${routeLabel(route.name)}`;
-    nodes.push(...route.problems.map((problem) => finding(label, "notice error", problem)));
-  }
-
-  if (report.unknown_records) {
-    const count = pluralize(report.unknown_records, "unknown outcome");
-    nodes.push(element("a", { class: "notice warning", href: "#unknown" }, `${count} to resolve`));
-  }
-  byId("findings").replaceChildren(...nodes, ...notes.map(note));
-}
-
-function showInstance({ ready, reasons, version, since, routes, configuration: { store } }) {
-  showHealth(ready ? "Ready" : "Not ready", ready ? "neutral" : "error");
-  const details = [...reasons, `oncegate ${version} at ${location.host}`];
-  byId("health-detail").textContent = details.join(" · ");
-
+function showInstance({ version, since, configuration: { store } }) {
   const storeDetails = [`Store: ${store.kind}`, store.address, `namespace ${store.namespace}`];
-  byId("store").textContent = storeDetails.filter(Boolean).join(" · ");
-  byId("since").replaceChildren("on this instance, which started ", relativeTime(since));
+  const details = [`oncegate ${version} at ${location.host}`, ...storeDetails.filter(Boolean)];
 
-  const replayed = Object.values(routes).reduce((sum, totals) => sum + totals.replayed, 0);
-  byId("replayed").textContent = `${pluralize(replayed, "response")} replayed`;
+  byId("instance").textContent = details.join(" · ");
+  byId("since").replaceChildren("since this instance started ", relativeTime(since));
 }
 
 function showRoutes(routes, configured) {
@@ -87,6 +92,7 @@ function showRoutes(routes, configured) {
     configured.filter(({ name }) => name === route.name).map((rule) => routeCard(route, rule)),
   );
   byId("routes").replaceChildren(...cards);
+  byId("routes-title").hidden = !cards.length;
 }
 
 function routeCard(route, { methods, host, path }) {
@@ -120,45 +126,53 @@ function afterNoAnswer({ kind, message }) {
 
 function counts({ requests, shadow }) {
   const row = (label, tone, count) => ({ label, tone, count });
-  const rows = (label, tone, byName) =>
-    Object.entries(byName).map(([name, count]) => row(`${label}: ${name}`, tone, count));
+  const rows = (label, byName, toneOf = (type) => REJECTION_TONES[type] ?? "other") =>
+    Object.entries(byName).map(([name, count]) => row(`${label}: ${name}`, toneOf(name), count));
 
   if (requests) {
     return [
       row("Executed", "executed", requests.executed),
       row("Server errors", "server-error", requests.server_errors),
-      row("Replayed", "replayed", requests.replayed),
-      row("Released", "released", requests.released),
+      row("Replayed", "repeat", requests.replayed),
+      row("Released", "other", requests.released),
       row("Unknown", "unknown", requests.unknown),
-      row("Cancelled", "cancelled", requests.cancelled),
-      ...rows("Rejected", "rejected", requests.rejected),
-      row("Without a key", "neutral", requests.without_key),
+      row("Cancelled", "other", requests.cancelled),
+      ...rows("Refused", requests.rejected),
+      row("Without a key", "unprotected", requests.without_key),
     ];
   }
   if (shadow) {
     return [
       row("Would execute", "executed", shadow.would_execute),
-      row("Would replay", "replayed", shadow.would_replay),
-      row("Would block", "replayed", shadow.would_block),
-      ...rows("Would reject", "rejected", shadow.would_reject),
-      ...rows("Reached the API again", "error", shadow.duplicates),
-      row("Not observed", "neutral", shadow.not_observed),
-      row("Without a key", "neutral", shadow.without_key),
+      row("Would replay", "repeat", shadow.would_replay),
+      row("Would block", "repeat", shadow.would_block),
+      ...rows("Would refuse", shadow.would_reject),
+      ...rows("Reached the API again", shadow.duplicates, () => "error"),
+      row("Not observed", "unprotected", shadow.not_observed),
+      row("Without a key", "unprotected", shadow.without_key),
     ];
   }
   return [];
 }
 
-const note = (content) => finding("Note", "notice warning", content);
+function concern({ route, is_problem, ...content }) {
+  // An unknown outcome keeps its color when it becomes a problem, and an outage is red before it does.
+  const isFailure = is_problem ? content.kind !== "unresolved" : content.kind === "upstream-unreachable";
+  return finding(isFailure ? "error" : "warning", content, route);
+}
 
-function finding(label, className, { message, remedy }) {
-  const title = element("strong", {}, `${label}: `);
-  const node = element("div", { class: className }, title, ...withCode(`${message}.`));
+const note = (content) => finding("neutral", content);
 
-  if (remedy) {
-    const sentence = `${remedy[0].toUpperCase()}${remedy.slice(1)}.`;
-    node.append(element("p", { class: "muted" }, ...withCode(sentence)));
-  }
+const sentence = (text) => withCode(`${text[0].toUpperCase()}${text.slice(1)}.`.replace(/^Oncegate/, "oncegate"));
+
+/** `tone` is the CSS class that gives the box its color. */
+function finding(tone, { kind, message, remedy }, route) {
+  const title = route ? withCode(`${routeLabel(route)}: ${message}.`) : sentence(message);
+  const node = element("div", { class: `notice finding ${tone}` }, element("p", {}, ...title));
+
+  const view = VIEWS[kind];
+  if (view) node.append(element("a", { href: view.href }, view.text));
+  else if (remedy) node.append(element("p", { class: "muted" }, ...sentence(remedy)));
   return node;
 }
 

@@ -9,21 +9,39 @@ const BAR_WIDTH_RATIO = 0.8;
 /** The legend of each class of answers, which is also the CSS class of its color. */
 const LEGEND = {
   executed: "2xx or form redirect",
-  replayed: "Replayed",
+  repeat: "Repeat kept from the API",
   unprotected: "Not protected",
   other: "Refused or other",
+  unknown: "Unknown outcome",
   "server-error": "Server error",
 };
 
+/** Returns the headline's nodes. Its period comes first, and is less prominent than its fact. */
+export function headline(summary) {
+  const [period, fact] = summary.headline.split(/(?<=: )/);
+  return [element("span", { class: "muted" }, period), fact];
+}
+
 /** Returns the nodes that say what requests with a key have got on all routes. */
 export function recentAnswers({ summary, now }) {
+  if (!summary.chart.length) return [];
+
   return [
-    element("h2", {}, summary.headline),
-    ...chart(summary.chart, Date.parse(now)),
-    ...answerList("The others:", summary.others),
-    ...answerList("Not protected, although they had a key:", summary.unprotected),
+    element("div", { class: "traffic" }, repeats(summary.repeats), chart(summary.chart, Date.parse(now))),
+    ...answerList("Other answers", summary.others),
+    ...answerList("Not protected, although they had a key", summary.unprotected),
     ...summary.predictions.map(({ route, text }) => element("p", {}, `Enforcing ${routeLabel(route)} ${text}`)),
   ];
+}
+
+function repeats({ count, text }) {
+  return element(
+    "div",
+    { id: "repeats", class: "repeat" },
+    element("strong", {}, count.toLocaleString()),
+    element("h3", {}, `repeated ${count === 1 ? "request" : "requests"} kept from the API`),
+    ...text.split(", ").map((part) => element("p", { class: "muted" }, part)),
+  );
 }
 
 /** Returns no nodes if there are no rows. */
@@ -40,13 +58,11 @@ function answerList(title, rows) {
       element("span", { class: "muted" }, `last ${row.age} ago`),
     ),
   );
-  return [element("p", { class: "muted" }, title), element("ul", { class: "answers" }, ...items)];
+  return [element("h3", {}, title), element("ul", { class: "answers" }, ...items)];
 }
 
-/** Draws one stacked bar per minute. Returns no nodes if there are no answers. */
+/** Draws one stacked bar per minute. */
 function chart(allSeries, now) {
-  if (!allSeries.length) return [];
-
   const totals = allSeries[0].by_minute.map(() => 0);
   const bars = [];
   for (const series of allSeries) {
@@ -64,7 +80,8 @@ function chart(allSeries, now) {
   const viewBox = [0, -peak, totals.length, peak].join(" ");
   const attributes = { class: "timeline", viewBox, preserveAspectRatio: "none", "aria-hidden": true };
   const drawing = svgElement("svg", attributes, ...bars);
-  return [element("figure", {}, drawing, timeAxis(totals.length, now), legend(allSeries, peak))];
+  const scale = element("p", {}, `Up to ${pluralize(peak, "request")} a minute. Times are in UTC.`);
+  return element("figure", {}, scale, drawing, timeAxis(totals.length, now), legend(allSeries));
 }
 
 /** Labels each of the `minutes` that end with `now`, which is in Unix milliseconds. */
@@ -76,8 +93,7 @@ function timeAxis(minutes, now) {
   return element("div", { class: "times", "aria-hidden": true }, ...labels);
 }
 
-function legend(allSeries, peak) {
+function legend(allSeries) {
   const keys = allSeries.map((series) => element("span", { class: `key ${series.class}` }, LEGEND[series.class]));
-  const scale = element("span", {}, `Up to ${pluralize(peak, "request")} a minute. Times are in UTC.`);
-  return element("figcaption", {}, ...keys, scale);
+  return element("figcaption", {}, ...keys);
 }

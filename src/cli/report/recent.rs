@@ -1,14 +1,15 @@
-//! Prints the start of the report: its [`Summary`] of the recent answers.
+//! Prints the start of the report: its [`Summary`] of the present and the recent answers.
 
-use crate::report::{Summary, SummaryRow};
+use super::finding_text;
+use crate::report::{Concern, Repeats, Summary, SummaryRow};
 
 pub(super) fn render(summary: &Summary) -> String {
-    let mut text = summary.headline.clone();
+    let mut text = repeats_text(&summary.repeats);
+
     if !summary.others.is_empty() {
-        text += " The others:";
+        text += "Other answers:\n";
+        text += &rows_text(&summary.others);
     }
-    text.push('\n');
-    text += &rows_text(&summary.others);
 
     if !summary.unprotected.is_empty() {
         text += "Not protected, although they had a key:\n";
@@ -19,7 +20,29 @@ pub(super) fn render(summary: &Summary) -> String {
         let route = prediction.route.escape_debug();
         text += &format!("Enforcing {route} {}\n", prediction.text);
     }
-    text
+
+    let mut present: String = summary.present.iter().map(concern_text).collect();
+    if !present.is_empty() && !text.is_empty() {
+        present.push('\n');
+    }
+    format!("{}\n{present}{text}", summary.headline)
+}
+
+fn concern_text(concern: &Concern) -> String {
+    let label = match &concern.route {
+        Some(route) => &format!("{} has a problem", route.escape_debug()),
+        None if concern.is_problem => "problem",
+        None => "warning",
+    };
+    finding_text(label, &concern.finding)
+}
+
+fn repeats_text(Repeats { count, text }: &Repeats) -> String {
+    match count {
+        0 => String::new(),
+        1 => format!("1 repeated request was kept from the API: {text}.\n"),
+        _ => format!("{count} repeated requests were kept from the API: {text}.\n"),
+    }
 }
 
 fn rows_text(rows: &[SummaryRow]) -> String {

@@ -15,7 +15,10 @@ use std::{
 
 use oncegate_core::idempotency::{RecordId, protocol::decide::LocalExecution};
 use parking_lot::Mutex;
-use tokio::sync::{Notify, watch};
+use tokio::{
+    sync::{Notify, watch},
+    time::Instant,
+};
 
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -57,6 +60,7 @@ struct Progress {
 /// renewal recreates the record.
 #[derive(Debug)]
 pub(crate) struct InFlightState {
+    started: Instant,
     progress: Mutex<Progress>,
     /// Signals each change of `progress`. A `watch` channel would take eight locks for that.
     progressed: Notify,
@@ -71,6 +75,7 @@ impl InFlightState {
         };
 
         Self {
+            started: Instant::now(),
             progress: Mutex::new(progress),
             progressed: Notify::new(),
             renewal_requested: Notify::new(),
@@ -179,7 +184,7 @@ pub(crate) struct InFlightTable {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ClaimKind {
+pub(crate) enum ClaimKind {
     /// The store had no record. Registration fails if a local execution still holds a claim on the
     /// key.
     New,
@@ -194,7 +199,7 @@ impl InFlightTable {
     /// Returns `None` if `kind` is `New` although a local execution still holds a claim. The store
     /// may then have lost that execution's record, so the new claim must not be used: it could
     /// execute the operation twice.
-    pub(super) fn register(
+    pub(crate) fn register(
         self: &Arc<Self>,
         record_id: RecordId,
         kind: ClaimKind,
@@ -288,6 +293,17 @@ impl InFlightTable {
         self.waiting.load(Relaxed)
     }
 
+    /// Returns when each execution started whose upstream call has not ended, for the report.
+    pub(crate) fn running_since(&self) -> Vec<Instant> {
+        let records = self.records.lock();
+        let executions = records.values().flat_map(|entry| &entry.executions);
+
+        executions
+            .filter(|execution| !execution.is_persisting())
+            .map(|execution| execution.started)
+            .collect()
+    }
+
     /// Applies `change` to the record's entry, and removes the entry if that leaves it unused.
     fn update(&self, record_id: RecordId, change: impl FnOnce(&mut RecordEntry)) {
         let mut records = self.records.lock();
@@ -306,7 +322,7 @@ impl InFlightTable {
 /// the record's waiters.
 #[derive(Debug)]
 #[must_use]
-pub(super) struct InFlightGuard {
+pub(crate) struct InFlightGuard {
     table: Arc<InFlightTable>,
     record_id: RecordId,
     state: Arc<InFlightState>,
@@ -388,8 +404,6 @@ impl Drop for Waiter<'_> {
 mod tests {
     use std::{sync::Arc, time::Duration};
 
-    use tokio::time::Instant;
-
     use super::*;
 
     const ID: RecordId = RecordId([1; 32]);
@@ -462,9 +476,11 @@ mod tests {
 
         let guard = table.register(ID, ClaimKind::New).unwrap();
         assert_eq!(table.local_execution(&ID), Some(LocalExecution::Executing));
+        assert_eq!(table.running_since().len(), 1);
 
         guard.state().mark_persisting();
         assert_eq!(table.local_execution(&ID), Some(LocalExecution::Persisting));
+        assert!(table.running_since().is_empty());
 
         guard.mark_claim_lost();
         assert_eq!(table.local_execution(&ID), Some(LocalExecution::ClaimLost));

@@ -7,22 +7,28 @@ use oncegate_core::idempotency::WallMillis;
 use crate::{
     proxy::{recent, reply::problem::cause},
     report::{
-        AnswerClass, AnswerGroup, Prediction, RECENT_MINUTES, RouteReport, Series, Summary,
-        SummaryRow,
+        AnswerClass, AnswerGroup, Prediction, RECENT_MINUTES, Repeats, RouteReport, Series,
+        Summary, SummaryRow,
     },
 };
 
+/// `running` is the number of executions that have not ended.
 pub(super) fn summarize(
     routes: &[RouteReport],
+    running: usize,
     started_at: WallMillis,
     now: WallMillis,
 ) -> Summary {
     let mut successes = Groups::default();
     let (mut others, mut unprotected) = (Rows::default(), Rows::default());
+    let mut has_unfinished = running > 0;
     for route in routes {
         for group in &route.recent {
             if !group.is_protected(route) {
                 unprotected.add(route, group);
+            } else if group.is_early_repeat() {
+                // A double click is no failure, and its original's answer is counted.
+                has_unfinished = true;
             } else if group.is_success() {
                 successes.0.push(group);
             } else {
@@ -37,6 +43,7 @@ pub(super) fn summarize(
         format!("last {RECENT_MINUTES} minutes")
     };
     let fact = match (successes.count() + others.count(), unprotected.count()) {
+        (0, 0) if has_unfinished => "no request with a key has finished".to_owned(),
         (0, 0) => "no request had a key".to_owned(),
         (0, _) => "no request was protected".to_owned(),
         (protected, _) => successes_text(&successes, protected, now),
@@ -44,6 +51,8 @@ pub(super) fn summarize(
 
     Summary {
         headline: format!("This instance, in the {window}: {fact}."),
+        present: Vec::new(),
+        repeats: repeats(routes),
         chart: chart(routes),
         others: others.into_sorted(now),
         unprotected: unprotected.into_sorted(now),
@@ -74,10 +83,40 @@ fn successes_text(successes: &Groups<'_>, protected: u64, now: WallMillis) -> St
     text
 }
 
-fn duration_text(duration: Duration) -> String {
+pub(super) fn duration_text(duration: Duration) -> String {
     match duration.as_secs() {
         seconds @ ..60 => format!("{seconds} s"),
         seconds => format!("{} min", seconds / 60),
+    }
+}
+
+fn repeats(routes: &[RouteReport]) -> Repeats {
+    let (mut replayed, mut early, mut refused) = (0, 0, 0);
+    let groups = routes.iter().flat_map(|route| &route.recent);
+    for group in groups.filter(|group| group.repeat) {
+        if group.has_outcome("replayed") {
+            replayed += group.count;
+        } else if group.is_early_repeat() {
+            early += group.count;
+        } else {
+            refused += group.count;
+        }
+    }
+
+    let parts = [
+        (replayed, "got a replay"),
+        (early, "came while the first was running"),
+        (refused, "had no response to replay"),
+    ];
+    let parts: Vec<_> = parts
+        .iter()
+        .filter(|(count, _text)| *count > 0)
+        .map(|(count, text)| format!("{count} {text}"))
+        .collect();
+
+    Repeats {
+        count: replayed + early + refused,
+        text: parts.join(", "),
     }
 }
 
@@ -127,6 +166,19 @@ impl AnswerGroup {
         self.outcome.as_deref() == Some(outcome)
     }
 
+    fn has_problem(&self, problem: &str) -> bool {
+        self.problem.as_deref() == Some(problem)
+    }
+
+    /// Returns whether these were refused because their original was still running.
+    fn is_early_repeat(&self) -> bool {
+        self.has_problem("in-progress")
+    }
+
+    fn is_server_error(&self) -> bool {
+        matches!(self.status, Some(500..))
+    }
+
     fn is_protected(&self, route: &RouteReport) -> bool {
         match self.outcome.as_deref() {
             None | Some("unprotected") => false,
@@ -153,14 +205,16 @@ impl AnswerGroup {
     }
 
     fn class(&self) -> AnswerClass {
-        if matches!(self.status, Some(500..)) {
+        if self.has_outcome("unknown") || self.has_problem("outcome-unknown") {
+            AnswerClass::Unknown
+        } else if self.repeat && (self.is_success() || self.problem.is_some()) {
+            AnswerClass::Repeat
+        } else if self.is_server_error() {
             AnswerClass::ServerError
         } else if !self.is_success() {
             AnswerClass::Other
         } else if self.has_outcome("unprotected") {
             AnswerClass::Unprotected
-        } else if self.has_outcome("replayed") {
-            AnswerClass::Replayed
         } else {
             AnswerClass::Executed
         }
@@ -258,12 +312,11 @@ struct RowKey<'a> {
 
 impl<'a> Rows<'a> {
     fn add(&mut self, route: &'a RouteReport, group: &'a AnswerGroup) {
-        let class = group.class();
         let key = RowKey {
             route: &route.name,
             label: group.label(),
-            class,
-            is_own_5xx: class == AnswerClass::ServerError && group.problem.is_some(),
+            class: group.class(),
+            is_own_5xx: group.is_server_error() && group.problem.is_some(),
         };
 
         self.0.entry(key).or_default().0.push(group);
@@ -322,6 +375,7 @@ mod tests {
             problem: None,
             cause: None,
             client_closed: false,
+            repeat: outcome == "replayed",
             count,
             last_at: timestamp::rfc3339(last_at),
             by_minute: [0; RECENT_MINUTES],
@@ -343,7 +397,7 @@ mod tests {
         ] {
             let expected = format!("This instance, in the {window}: no request had a key.");
 
-            assert_eq!(summarize(&[], ago(uptime), NOW).headline, expected);
+            assert_eq!(summarize(&[], 0, ago(uptime), NOW).headline, expected);
         }
     }
 
@@ -357,10 +411,37 @@ mod tests {
         ];
 
         assert_eq!(
-            summarize(&[route("enforce", groups)], ago(3600), NOW).headline,
+            summarize(&[route("enforce", groups)], 0, ago(3600), NOW).headline,
             "This instance, in the last 15 minutes: 8 of 9 protected requests got a 2xx (5) or a \
              form redirect (3), the last 7 min ago."
         );
+    }
+
+    #[test]
+    fn early_repeats_are_no_failures_whatever_their_status() {
+        let refused = |count, status, outcome, problem: &str| AnswerGroup {
+            problem: Some(problem.to_owned()),
+            repeat: true,
+            ..group(count, status, outcome, ago(1))
+        };
+        let groups = vec![
+            group(1, 201, "executed", ago(1)),
+            group(2, 500, "replayed", ago(1)),
+            refused(50, 504, "in-progress", "in-progress"),
+            refused(3, 504, "unknown", "outcome-unknown"),
+        ];
+
+        let summary = summarize(&[route("enforce", groups)], 0, ago(3600), NOW);
+
+        assert!(summary.headline.contains(": 1 of 6 protected requests"));
+        assert_eq!(summary.repeats.count, 55);
+        assert_eq!(
+            summary.repeats.text,
+            "2 got a replay, 50 came while the first was running, 3 had no response to replay"
+        );
+
+        let classes: Vec<_> = summary.others.iter().map(|row| row.class).collect();
+        assert_eq!(classes, [AnswerClass::Unknown, AnswerClass::ServerError]);
     }
 
     #[test]
@@ -380,7 +461,7 @@ mod tests {
             down,
         ];
 
-        let summary = summarize(&[route("enforce", groups)], ago(3600), NOW);
+        let summary = summarize(&[route("enforce", groups)], 0, ago(3600), NOW);
 
         let expected = [
             "1, 503 store-unavailable: no reply, 2 s",
@@ -403,7 +484,7 @@ mod tests {
         };
         let groups = vec![off(10, 200), off(2, 302), off(3, 402), off(4, 404), left];
 
-        let summary = summarize(&[route("off", groups)], ago(3600), NOW);
+        let summary = summarize(&[route("off", groups)], 0, ago(3600), NOW);
 
         let expected = [
             "12, the route is off, 2 s",

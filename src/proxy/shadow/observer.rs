@@ -22,6 +22,7 @@ use crate::{
     proxy::{
         ConfigSnapshot, Proxy,
         observe::ObservedRequest,
+        protect::inflight::ClaimKind,
         random::random_token,
         reply::problem::cause,
         request::{self, InboundHead},
@@ -81,7 +82,11 @@ impl Observer {
             return;
         };
 
+        // Shadow mode forwards a repeat too, and only a takeover is listed beside its original.
+        let in_flight = &self.proxy.shadow.in_flight;
+        let running = in_flight.register(claim.id, ClaimKind::Takeover);
         let forwarded = forwarded.await.unwrap_or(Forwarded::DROPPED);
+        drop(running);
 
         let prediction = match claimed {
             ClaimResult::Won => {

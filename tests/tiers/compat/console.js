@@ -26,7 +26,22 @@ const waitForText = (page, text) => page.getByText(text).filter({ visible: true 
 const listedReferences = (page) => page.locator("#rows .lead").allTextContents();
 const screenshot = (page, name) => page.screenshot({ path: `${screenshotDir}/${name}.png`, caret: "initial" });
 
-const waitForFigure = (page, id, text) => page.locator(`#${id}`).getByText(text, { exact: true }).waitFor();
+/** Returns the first line of each box that says what is wrong now. */
+const presentFacts = (page) => page.locator("#present .finding > :first-child").allTextContents();
+
+/** Returns the distinct values of a CSS property among the nodes of `locator`, which must have one. */
+async function styles(locator, property) {
+  await locator.first().waitFor();
+  const values = await locator.evaluateAll((nodes, name) => nodes.map((node) => getComputedStyle(node)[name]), property);
+  return [...new Set(values)];
+}
+
+/** Returns the color of a route's bar, after asserting that the chart has it for `answerClass` too. */
+async function colorOf(page, label, answerClass) {
+  const inChart = await styles(page.locator(`.timeline .${answerClass}`), "fill");
+  assert.deepEqual(await styles(page.locator(".total", { hasText: label }).locator("rect"), "fill"), inChart);
+  return inChart[0];
+}
 
 /** Makes the window as narrow as a phone, and asserts that nothing in it scrolls sideways. */
 async function expectToFitPhone(page) {
@@ -391,7 +406,8 @@ const scenarios = {
     await screenshot(page, "wrong-token");
     await signIn(page);
     await waitForText(page, "since it started: no request had a key.");
-    await waitForFigure(page, "health", "Ready");
+    assert.deepEqual(await presentFacts(page), []);
+    assert.deepEqual(await page.locator("#routes h3").allTextContents(), ["create-payment enforce"]);
     assert.equal(await page.locator(".total").count(), 0);
     await screenshot(page, "idle");
     assert.deepEqual(await page.context().storageState(), { cookies: [], origins: [] });
@@ -408,8 +424,8 @@ const scenarios = {
     await waitForText(page, "Cannot list the records");
     await goTo(page, "Overview");
     await page.reload();
-    await waitForText(page, "Not ready");
-    await waitForText(page, "Problem: new keys are refused (store: ");
+    await waitForText(page, "New keys are refused (store: ");
+    assert.equal((await presentFacts(page)).length, 1);
     await screenshot(page, "store-down");
 
     await button(page, "Sign out").click();
@@ -440,7 +456,9 @@ const scenarios = {
     await waitForText(page, "2 requests got a server error that was stored");
     await waitForText(page, "Executed2Server errors2");
     await screenshot(page, "server-errors-note");
-    await page.goto(new URL("#errors", page.url()).href);
+    assert.ok(!(await page.locator("#overview-page").textContent()).includes("oncegate keys"));
+    await page.getByRole("link", { name: "Review the server errors" }).click();
+    await page.locator("#views [aria-current=true]", { hasText: "Server errors" }).waitFor();
     await chooseView(page, "All");
     await page.getByLabel("Search").fill("order-1");
     await waitForText(page, "Choose Search");
@@ -568,8 +586,8 @@ const scenarios = {
 
     const page = await open(browser);
     await signIn(page);
-    await waitForText(page, "Unknown1Rejected: outcome-unknown1");
-    await page.locator("#findings a[href='#unknown']", { hasText: "1 unknown outcome to resolve" }).waitFor();
+    await waitForText(page, "Unknown1Refused: outcome-unknown1");
+    await page.locator("#present .finding", { hasText: "1 unknown outcome to resolve" }).locator("[href='#unknown']").waitFor();
 
     // These requests ended before the page was opened.
     await waitForText(page, "since it started: 0 of 3 protected requests got a 2xx.");
@@ -577,14 +595,21 @@ const scenarios = {
 
     // `lost` was first used with another body.
     for (const key of [..."abcdefgh", ..."abc", "lost", "lost"]) await send("/pay", "a", key);
-    await waitForText(page, "Executed8Server errors1Replayed3Unknown1Rejected: key-reused2Rejected: outcome-unknown1");
-    await waitForFigure(page, "replayed", "3 responses replayed");
-    await page.locator(".timeline rect.replayed").first().waitFor();
+    await waitForText(page, "Executed8Server errors1Replayed3Unknown1Refused: key-reused2Refused: outcome-unknown1");
+    await waitForText(page, "4repeated requests kept from the API3 got a replay1 had no response to replay");
+    const colors = [
+      await colorOf(page, "Executed", "executed"),
+      await colorOf(page, "Replayed", "repeat"),
+      await colorOf(page, "key-reused", "other"),
+      await colorOf(page, /unknown/i, "unknown"),
+      await colorOf(page, "Server errors", "server-error"),
+    ];
+    assert.equal(new Set(colors).size, colors.length);
     assert.equal(await page.getByText("If the API does not answer").count(), 0);
     await waitForText(page, "Without a key1Requests without a key had the header x-idempotency-key");
     const titles = await page.locator("#overview-page h3").allTextContents();
     assert.deepEqual(titles, ["create-payment enforce", "create-refund shadow"]);
-    await waitForText(page, /^Store: redis · 127\.0\.0\.1:\d+\/0 · namespace oncegate$/);
+    await waitForText(page, / · Store: redis · 127\.0\.0\.1:\d+\/0 · namespace oncegate$/);
     assert.ok(!(await page.locator("body").textContent()).includes("_defaults"));
 
     const background = () => page.evaluate(() => getComputedStyle(document.body).backgroundColor);
@@ -594,7 +619,7 @@ const scenarios = {
 
     await send("/refund", "a", "refund");
     await send("/refund", "a", "refund");
-    await page.locator("#findings .error", { hasText: "Problem in create-refund: 1 request repeated" }).waitFor();
+    await page.locator("#present .error", { hasText: "create-refund: 1 request repeated" }).waitFor();
     await waitForText(page, /since it started: 11 of 16 protected requests got a 2xx, the last \d+ \w+ ago\.$/);
     await waitForText(page, "Enforcing create-refund would have refused 0 of 2 since the start");
     await waitForText(page, "2create-refundthe route is in shadow mode");
@@ -606,8 +631,11 @@ const scenarios = {
       ...["2", "the route is in shadow mode"],
     ]);
 
-    const chart = page.locator("#recent h2 + figure");
-    const legend = ["2xx or form redirect", "Replayed", "Not protected", "Refused or other", "Server error"];
+    const chart = page.locator("#repeats + figure");
+    const legend = [
+      ...["2xx or form redirect", "Repeat kept from the API", "Not protected"],
+      ...["Refused or other", "Unknown outcome", "Server error"],
+    ];
     assert.deepEqual(await chart.locator(".key").allTextContents(), legend);
     assert.match(await chart.locator(".times").textContent(), /^(\d\d:\d\d){15}$/);
     const heights = await chart.locator("rect").evaluateAll((bars) => bars.map((bar) => bar.height.baseVal.value));
@@ -623,24 +651,54 @@ const scenarios = {
     await signIn(page);
     await waitForText(page, "the API was unreachable");
     await waitForText(page, "5All other requests502 upstream-unreachable: ");
-    await waitForText(page, "Problem in All other requests: in the last 5 minutes, oncegate itself answered 5");
+    assert.deepEqual(await presentFacts(page), ["The API was unreachable at the latest attempt to connect."]);
+    assert.equal(await page.getByText("Ready").count(), 0);
+    await colorOf(page, "upstream-unreachable", "server-error");
     await waitForText(page, "1 request may have executed again");
     await waitForText(page, "If the API does not answer: a retry is sent to the API again");
     await screenshot(page, "api-down");
 
     assert.deepEqual(await page.locator("#routes h3").allTextContents(), ["All other requests enforce"]);
-    const fontSize = (selector) =>
-      page.evaluate((query) => parseFloat(getComputedStyle(document.querySelector(query)).fontSize), selector);
-    assert.ok((await fontSize("#health")) < (await fontSize("#recent h2")));
 
     await page.route(/\/report$/, (route) => route.abort());
-    await waitForFigure(page, "health", "Unreachable");
-    assert.equal(await page.locator("#recent > *, #findings > *").count(), 0);
+    await waitForText(page, "The figures below are out of date.");
+    assert.equal(await page.locator(":is(#headline, #present, #recent, #notes) > *").count(), 0);
+  },
+
+  async incident(browser) {
+    const phone = { width: 390, height: 664 };
+    const page = await open(browser, { viewport: phone });
+    await signIn(page);
+    await waitForText(page, "8 requests are running");
+
+    const facts = (await presentFacts(page)).map((fact) => fact.replace(/\d+ s\./, "… s."));
+    assert.deepEqual(facts, [
+      "The API is down, and 1 request is waiting.",
+      "8 requests are running at the API, the oldest for … s.",
+      "1 unknown outcome to resolve.",
+    ]);
+    assert.equal(await page.locator("#overview-page .finding.error").count(), 1);
+    assert.equal(await page.getByText("health check").count(), 1);
+    await screenshot(page, "narrow-incident");
+
+    const box = (selector) => page.locator(selector).boundingBox();
+    const [headline, present, chart] = await Promise.all(["#headline", "#present", "figure"].map(box));
+    assert.ok(headline.y < present.y && present.y + present.height < Math.min(phone.height, chart.y));
+    await expectToFitPhone(page);
   },
 
   async demo(browser) {
     const page = await openQueue(browser, 6, { viewport: { width: 1240, height: 664 } });
     await screenshot(page, "unknown");
+
+    // The double clicks that oncegate has stopped are what it is for.
+    await goTo(page, "Overview");
+    await waitForText(page, /^\d\d came while the first was running$/);
+    const repeatColor = await colorOf(page, "in-progress", "repeat");
+    assert.deepEqual(await styles(page.locator("#repeats strong"), "color"), [repeatColor]);
+    assert.equal(await page.locator(".answers", { hasText: "in-progress" }).count(), 0);
+    await screenshot(page, "demo-overview");
+    await goTo(page, "Records");
 
     await chooseView(page, "All");
     await scanFor(page, "order-100");

@@ -413,6 +413,40 @@ fn overview_shows_a_duplicate_and_an_unreachable_api_and_instance() {
 }
 
 #[test]
+fn incident_fits_the_first_screen_of_a_phone() {
+    let (upstream, latch) = (Upstream::payments(), Latch::new());
+    let proxy = Proxy::builder(&upstream)
+        .set("upstream", "health_uri = '/health'")
+        .set("upstream", "try_duration = '5m'")
+        .start();
+    upstream.set_script(Script::on_request({
+        let latch = latch.clone();
+        move |exchange| match exchange.request.target.as_str() {
+            "/health" => exchange.respond(200, &[], b""),
+            "/lost" => exchange.close(),
+            _ => latch.wait(),
+        }
+    }));
+
+    proxy
+        .send(&Req::post("/lost").auth("a").key("lost"))
+        .assert_problem(502, "outcome-unknown", "unknown");
+    let begin = |number: usize| Req::pay(&number.to_string()).begin(proxy.address());
+    let _hanging: Vec<_> = (0..8).map(begin).collect();
+    latch.wait_for_waiters(8);
+
+    upstream.set_script(Script::on_request(|exchange| {
+        exchange.respond(503, &[], b"");
+    }));
+    proxy.wait_event("an upstream address is down");
+    let _waiting = begin(8);
+    proxy.wait_for_waiters(1);
+
+    browse("incident", &proxy, "");
+    latch.open();
+}
+
+#[test]
 fn demo_leaves_payments_to_resolve() {
     let stderr = CheckedStderr::new();
     let mut demo = tools::command(binary())

@@ -31,7 +31,7 @@ fn locked_records_table_is_a_problem() {
         kinds(&route(&proxy, "_defaults")["problems"]) == ["requests-failing"]
     });
     let output = proxy.report(&["--check"]);
-    let summary = " since it started: 0 of 5 protected requests got a 2xx. The others:\n";
+    let summary = " since it started: 0 of 5 protected requests got a 2xx.\n";
     assert!(output.stdout.contains(summary), "{output:?}");
     assert!(
         output.stdout.contains("_defaults  503 store-unavailable: "),

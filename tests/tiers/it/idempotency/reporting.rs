@@ -1,5 +1,6 @@
 //! What `oncegate report` and shadow mode tell an operator.
 
+mod present;
 mod recent;
 mod release_checks;
 mod report;

@@ -238,7 +238,7 @@ fn doctor_and_report_warn_unless_the_check_gets_a_2xx() {
     for (status, verdict, notes) in [
         (200, "ok", vec![]),
         (301, "warn", vec!["health-check"]),
-        (503, "warn", vec!["upstream-unreachable", "health-check"]),
+        (503, "warn", vec!["upstream-unreachable"]),
     ] {
         let api = Api::start(status, pay);
         let builder = api.builder();

@@ -68,7 +68,8 @@ fn outage_gives_the_reason_of_readyz_and_counts_bypasses() {
         proxy.admin_get("/readyz").json()["reasons"][0] == "store: unreachable"
     });
     let text = wait_for_problems(&proxy, &["store-unavailable"]);
-    assert!(text.contains("(store: unreachable)"), "{text}");
+    let expected = "  problem: new keys are refused (store: unreachable)";
+    assert_eq!(text.lines().nth(1), Some(expected), "{text}");
 
     for _ in 0..2 {
         proxy
@@ -107,4 +108,5 @@ fn only_an_old_unknown_outcome_is_a_problem() {
         text.contains("2 outcomes are unknown") && text.contains("years"),
         "{text}"
     );
+    assert!(!text.contains("outcomes to resolve"), "{text}");
 }

@@ -54,6 +54,13 @@ fn assert_starts_with(proxy: &Proxy, expected: &str) {
     assert!(Regex::new(&pattern).unwrap().is_match(&text), "{text}");
 }
 
+#[track_caller]
+fn assert_has_row(proxy: &Proxy, row: &str) {
+    let text = proxy.report(&[]).stdout;
+    let expected = format!("\nOther answers:\n     {row}");
+    assert!(text.contains(&expected), "{text}");
+}
+
 /// Asserts that the report, `--check` and the gauge agree on whether `pay` is failing.
 #[track_caller]
 fn assert_failing(proxy: &Proxy, expected: bool) {
@@ -73,10 +80,10 @@ fn payments_that_hang_are_a_problem() {
     parallel(5, |number| proxy.send(&payment(number)));
 
     wait_for_recent(&proxy, "pay", &["5 504 in-progress outcome-unknown"]);
-    assert_starts_with(
+    assert_starts_with(&proxy, "0 of 5 protected requests got a 2xx.\n");
+    assert_has_row(
         &proxy,
-        "0 of 5 protected requests got a 2xx. The others:\n     \
-         5  pay  504 outcome-unknown: no response within `response_timeout`  last ",
+        "5  pay  504 outcome-unknown: no response within `response_timeout`  last ",
     );
     assert_failing(&proxy, true);
 
@@ -98,7 +105,7 @@ fn stored_redirects_are_shown() {
     wait_for_recent(&proxy, "pay", &["6 201 executed", "2 301 executed"]);
     assert_starts_with(
         &proxy,
-        "6 of 8 protected requests got a 2xx, the last … ago. The others:\n     \
+        "6 of 8 protected requests got a 2xx, the last … ago.\nOther answers:\n     \
          2  pay  301 executed  last ",
     );
     assert_failing(&proxy, false);
@@ -137,9 +144,9 @@ fn form_redirects_count_like_a_2xx() {
 
     assert_starts_with(
         &proxy,
-        "21 of 26 protected requests got a form redirect, the last … ago. The others:\n     \
-         5  pay  502 upstream-unreachable",
+        "21 of 26 protected requests got a form redirect, the last … ago.\n",
     );
+    assert_has_row(&proxy, "5  pay  502 upstream-unreachable");
     assert_eq!(
         Scrape::fetch(&proxy).sum("oncegate_failed_requests_total"),
         5.0
@@ -167,7 +174,7 @@ fn repeated_form_in_shadow_mode_probably_executed_twice() {
 }
 
 #[test]
-fn defaults_are_listed_unless_a_catch_all_takes_all_their_requests() {
+fn risky_defaults_are_listed_unless_a_catch_all_takes_all_their_requests() {
     let upstream = Upstream::payments();
 
     for (limit, is_listed) in [
@@ -204,7 +211,7 @@ fn refused_lookups_are_shown() {
     wait_for_recent(&proxy, "pay", &["6 401 not-executed"]);
     assert_starts_with(
         &proxy,
-        "0 of 6 protected requests got a 2xx. The others:\n     \
+        "0 of 6 protected requests got a 2xx.\nOther answers:\n     \
          6  pay  refused by the API (6 with 401 at the login check)  last ",
     );
     assert_failing(&proxy, false);
@@ -330,7 +337,7 @@ fn request_whose_client_has_left_is_counted() {
     wait_for_recent(&proxy, "pay", &["1 abandoned"]);
     assert_starts_with(
         &proxy,
-        "0 of 1 protected request got a 2xx. The others:\n     \
+        "0 of 1 protected request got a 2xx.\nOther answers:\n     \
          1  pay  the client left before the answer",
     );
 
@@ -353,7 +360,7 @@ fn success_after_the_client_has_timed_out_is_listed_at_any_log_level() {
     wait_for_recent(&proxy, "pay", &["1 201 executed"]);
     assert_starts_with(
         &proxy,
-        "0 of 1 protected request got a 2xx. The others:\n     \
+        "0 of 1 protected request got a 2xx.\nOther answers:\n     \
          1  pay  201 executed, but the client had left",
     );
     assert_eq!(upstream.executions_total(), 1);

@@ -64,13 +64,14 @@ fn every_route_is_listed_with_its_requests_and_guarantee() {
     let expected = "
   note: the `memory:` store loses all records when oncegate exits
     correct this before you go live
-pay (enforce)
-  executed: 1, replayed: 1, without a key: 1
+pay (enforce): 1 executed, 1 replayed, 1 without a key
   rejected with key-invalid: 1
   rejected with key-missing: 1
-  if the API does not answer: an operator";
+mail (enforce): 1 executed, 1 without a key
+  if the API does not answer: a retry executes again";
     assert!(text.contains(expected), "{text}");
-    assert_eq!(text.matches("does not answer").count(), 3, "{text}");
+    assert_eq!(text.matches("does not answer").count(), 1, "{text}");
+    assert!(text.contains("\n_defaults (enforce): 1 without"), "{text}");
 }
 
 #[test]
@@ -107,7 +108,11 @@ fn unknown_outcomes_are_counted_and_pass_the_check() {
     }
 
     let text = report::report(&proxy, &["--check"]);
-    assert!(text.contains("\n2 unknown outcomes to resolve\n"), "{text}");
+    let second_line = text.lines().nth(1);
+    assert_eq!(
+        second_line,
+        Some("  warning: 2 unknown outcomes to resolve")
+    );
 }
 
 #[test]
@@ -298,7 +303,7 @@ fn unreachable_api_is_a_note_until_it_is_reached() {
         ["upstream-unreachable"]
     );
     let text = report::report(&proxy, &["--check"]);
-    assert!(text.contains("note: the API was unreachable"), "{text}");
+    assert!(text.contains("warning: the API was unreachable"), "{text}");
 
     upstream.restart();
     proxy.send(&Req::pay("k")).assert_executed(201);

@@ -1,0 +1,139 @@
+//! The report leads with what is wrong now, and is short if nothing is.
+
+use regex::Regex;
+use serde_json::json;
+
+use crate::support::{
+    client::{Req, parallel},
+    h2_client::H2Client,
+    proxy::Proxy,
+    report::{self, kinds, report, wait_for_recent},
+    shadow::admin_json,
+    upstream::Upstream,
+};
+
+/// Waits until running executions are reported, and returns the line after the headline.
+fn wait_for_running(proxy: &Proxy) -> String {
+    proxy.wait_until("the executions are reported", || {
+        kinds(&admin_json(proxy, "/report")["summary"]["present"]) == ["still-running"]
+    });
+
+    let text = report(proxy, &["--check"]);
+    text.lines().nth(1).unwrap().to_owned()
+}
+
+#[test]
+fn hanging_executions_are_counted_after_five_seconds_with_or_without_their_clients() {
+    let (upstream, latch) = Upstream::with_latch();
+    let proxy = Proxy::builder(&upstream)
+        .route("name = 'form'\npath = '/form'\nkey.sources = ['request-hash']")
+        .route("name = 'watched'\npath = '/watched'\nmode = 'shadow'")
+        .start();
+
+    let mut h2 = H2Client::connect(proxy.address());
+    let mut reset = h2.start(H2Client::pay("reset"), true);
+    let closed = Req::pay("closed").begin(proxy.address());
+    let shadowed = Req::post("/watched").auth("a").key("twice");
+    let form = Req::post("/form").auth("a");
+    let _waiting = [&Req::pay("waiting"), &form, &shadowed, &shadowed]
+        .map(|request| request.begin(proxy.address()));
+    latch.wait_for_waiters(6);
+    H2Client::reset(&mut reset, h2::Reason::CANCEL);
+    drop(closed);
+
+    // An age below five seconds would show that the line came too early.
+    let line = wait_for_running(&proxy);
+    let pattern = r"^  warning: 6 requests are running at the API, the oldest for ([5-9]|\d\d) s$";
+    assert!(Regex::new(pattern).unwrap().is_match(&line), "{line}");
+
+    latch.open();
+    upstream.wait_executions(6);
+    proxy.wait_until("nothing is running", || {
+        report::fetch(&proxy)["notes"] == json!([])
+    });
+}
+
+#[test]
+fn double_clicks_are_kept_from_the_api_and_are_no_failures() {
+    let (upstream, latch) = Upstream::with_latch();
+    let proxy = Proxy::builder(&upstream).start();
+    let mut first = Req::pay("k").begin(proxy.address());
+    latch.wait_for_waiters(1);
+
+    for _ in 0..3 {
+        assert_eq!(proxy.send(&Req::pay("k")).problem_type(), "in-progress");
+    }
+    let text = report(&proxy, &[]);
+    assert!(text.contains("no request with a key has fin"), "{text}");
+
+    latch.open();
+    first.response().assert_executed(201);
+    for _ in 0..2 {
+        proxy.send(&Req::pay("k")).assert_replayed(201);
+    }
+    let answers = [
+        "3 409 in-progress in-progress",
+        "2 201 replayed",
+        "1 201 executed",
+    ];
+    wait_for_recent(&proxy, "_defaults", &answers);
+
+    let text = report(&proxy, &["--check"]);
+    let repeats = " ago.\n5 repeated requests were kept from the API: 2 got a replay, 3 came while \
+                   the first was running.\n\n";
+    assert!(text.contains(": 3 of 3 protected requests got"), "{text}");
+    assert!(text.contains(repeats), "{text}");
+    assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
+fn outage_is_said_once_after_the_headline_with_its_waiting_requests() {
+    let upstream = Upstream::payments();
+    upstream.stop();
+    let builder = |wait: &str| {
+        Proxy::builder(&upstream)
+            .set("upstream", "health_uri = '/health'")
+            .set("upstream", &format!("try_duration = '{wait}'"))
+    };
+    let proxy = builder("1s").start();
+    parallel(5, |number| proxy.send(&Req::pay(&number.to_string())));
+    proxy.wait_until("the requests are failing", || {
+        kinds(&report::route(&proxy, "_defaults")["problems"]) == ["requests-failing"]
+    });
+
+    proxy.reload(&builder("5m")).unwrap();
+    let _waiting = ["a", "b"].map(|key| Req::pay(key).begin(proxy.address()));
+    proxy.wait_for_waiters(2);
+
+    let output = proxy.report(&["--check"]);
+    let lines: Vec<_> = output.stdout.lines().collect();
+    let outage = "  problem: the API is down, and 2 requests are waiting";
+    assert_eq!((lines[1], lines[3], output.code), (outage, "", 1));
+    assert_eq!(output.stdout.matches("the health check of").count(), 1);
+    assert_eq!(upstream.executions_total(), 0);
+}
+
+#[test]
+fn healthy_report_with_three_routes_has_at_most_nine_lines() {
+    let upstream = Upstream::payments();
+    let names = ["pay", "refund", "payout"];
+    let mut builder = Proxy::builder(&upstream);
+    for name in names {
+        builder = builder.route(&format!("name = '{name}'\npath = '/{name}'"));
+    }
+    let proxy = builder.start();
+
+    for name in names {
+        let request = Req::post(&format!("/{name}")).auth("a").key(name);
+        proxy.send(&request).assert_executed(201);
+        proxy.send(&request).assert_replayed(201);
+        wait_for_recent(&proxy, name, &["1 201 executed", "1 201 replayed"]);
+    }
+
+    // Two of these lines are the note about this test's store.
+    let text = report(&proxy, &["--check"]);
+    assert!(text.lines().count() <= 9, "{text}");
+    assert!(text.ends_with("\npayout (enforce): 1 executed, 1 replayed\n"));
+    assert!(!text.contains("_defaults") && !text.contains("does not answer"));
+    assert_eq!(upstream.executions_total(), 3);
+}
