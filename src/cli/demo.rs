@@ -179,6 +179,16 @@ fn demo_failed(error: impl std::fmt::Display) -> CliError {
     CliError::failed(format!("the demo failed: {error}"))
 }
 
+/// What a row of the results table shows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Verdict {
+    Safe,
+    /// A payment was charged twice, as it is expected to be without oncegate.
+    Duplicate,
+    /// The response or the number of charges is wrong, which fails the demo.
+    Unexpected,
+}
+
 #[derive(Debug)]
 struct Printer {
     all_passed: bool,
@@ -195,6 +205,8 @@ impl Printer {
 
   API        http://{api}   charges on every POST /payments, ignores Idempotency-Key
   oncegate   http://{proxy}   proxies to the API, using the embedded store
+
+  CHARGES counts how many times the API has charged each payment.
 "
         ));
     }
@@ -204,13 +216,13 @@ impl Printer {
         self.print(&format!("\n  {}\n", paint(Style::Bold, &heading)));
     }
 
-    fn step(&mut self, row: &str, has_passed: bool, note: &str) {
-        self.all_passed &= has_passed;
+    fn step(&mut self, row: &str, verdict: Verdict, note: &str) {
+        self.all_passed &= verdict != Verdict::Unexpected;
 
-        let mark = if has_passed {
-            paint(Style::Green, "✓")
-        } else {
-            paint(Style::Red, "✗ FAILED")
+        let mark = match verdict {
+            Verdict::Safe => paint(Style::Green, "✓"),
+            Verdict::Duplicate => paint(Style::Red, "✗"),
+            Verdict::Unexpected => paint(Style::Red, "✗ FAILED"),
         };
         let line = format!("  {row}  {mark} {note}");
         self.print(&format!("{}\n", line.trim_end()));
@@ -218,7 +230,7 @@ impl Printer {
 
     fn finish(&mut self, next_steps: &str) {
         let summary = if self.all_passed {
-            let text = "All checks passed. Charge counts come from the API's own ledger.";
+            let text = "With oncegate, no payment was charged twice.";
             paint(Style::Green, text)
         } else {
             paint(Style::Red, "Some checks failed.")

@@ -74,14 +74,16 @@ impl PaymentApi {
         Ok(())
     }
 
-    pub(super) fn charge_count(&self) -> usize {
-        self.ledger.borrow().len()
+    /// Returns how many times the API has charged the payment with this request body.
+    pub(super) fn charges_of(&self, payment: &Value) -> usize {
+        let ledger = self.ledger.borrow();
+        ledger.iter().filter(|charge| *charge == payment).count()
     }
 
-    pub(super) async fn wait_for_charges(&self, count: usize) {
+    pub(super) async fn wait_for_charge(&self, payment: &Value) {
         let mut receiver = self.ledger.subscribe();
         // The wait cannot fail, because the API owns the sender.
-        let _ = receiver.wait_for(|ledger| ledger.len() >= count).await;
+        let _ = receiver.wait_for(|ledger| ledger.contains(payment)).await;
     }
 
     /// Sets the behavior. Any value other than `Stall` also resumes stalled requests.

@@ -16,10 +16,11 @@ use futures_util::{
     stream::FuturesUnordered,
 };
 use http::{Request, Response, header};
+use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use super::{
-    BoxError, Printer,
+    BoxError, Printer, Verdict,
     payment_api::{Behavior, PaymentApi},
 };
 use crate::http_client::{HttpClient, Limits, RequestError};
@@ -37,11 +38,7 @@ pub(super) async fn run_all(
     api: &Arc<PaymentApi>,
     proxy: &str,
 ) -> Result<(), BoxError> {
-    let mut demo = Demo {
-        printer,
-        api,
-        charges_before: 0,
-    };
+    let mut demo = Demo { printer, api };
 
     demo.printer.heading("WITHOUT ONCEGATE");
     demo.lost_response_without_proxy().await?;
@@ -57,29 +54,29 @@ pub(super) async fn run_all(
 struct Demo<'a> {
     printer: &'a mut Printer,
     api: &'a Arc<PaymentApi>,
-    /// The number of charges before the current scenario.
-    charges_before: usize,
 }
 
 /// A row of the results table.
 struct Step<'a> {
     action: &'a str,
+    payments: &'a [&'a PaymentRequest],
     response: String,
     is_expected_response: bool,
-    /// How many charges the scenario must have caused so far.
+    /// How many times each payment must have been charged so far.
     expected_charges: usize,
     note: &'a str,
 }
 
 impl Demo<'_> {
     async fn lost_response_without_proxy(&mut self) -> Result<(), BoxError> {
-        let payment = self.begin(&self.api.address.to_string(), "order-1001", AMOUNT);
+        let payment = PaymentRequest::new(&self.api.address.to_string(), "order-1001", AMOUNT);
         self.lose_response(&payment).await?;
 
         self.api.set_behavior(Behavior::Respond);
         let retry = payment.send().await?;
         self.check(&Step {
             action: "Retry with the same key",
+            payments: &[&payment],
             response: retry.to_string(),
             is_expected_response: retry.summary == "201",
             expected_charges: 2,
@@ -89,12 +86,13 @@ impl Demo<'_> {
     }
 
     async fn lost_response(&mut self, proxy: &str) -> Result<(), BoxError> {
-        let payment = self.begin(proxy, "order-1002", AMOUNT);
+        let payment = PaymentRequest::new(proxy, "order-1002", AMOUNT);
         self.lose_response(&payment).await?;
 
         let mut retry = payment.send().await?;
         self.check(&Step {
             action: "Retry while the API is still working",
+            payments: &[&payment],
             response: retry.to_string(),
             is_expected_response: retry.is_in_progress() && retry.retry_after.is_some(),
             expected_charges: 1,
@@ -110,6 +108,7 @@ impl Demo<'_> {
         }
         self.check(&Step {
             action: "Retry after waiting",
+            payments: &[&payment],
             response: retry.to_string(),
             is_expected_response: retry.is_replay(),
             expected_charges: 1,
@@ -121,11 +120,12 @@ impl Demo<'_> {
     async fn reused_key(&mut self, proxy: &str) -> Result<(), BoxError> {
         let other_amount = 9900;
         // `lost_response` has already used this key.
-        let payment = self.begin(proxy, "order-1002", other_amount);
+        let payment = PaymentRequest::new(proxy, "order-1002", other_amount);
 
         let response = payment.send().await?;
         self.check(&Step {
             action: "Reuse the key to pay 99.00",
+            payments: &[&payment],
             response: response.to_string(),
             is_expected_response: response.summary == "422 key-reused",
             expected_charges: 0,
@@ -139,7 +139,7 @@ impl Demo<'_> {
     async fn concurrent_retries(&mut self, proxy: &str) -> Result<(), BoxError> {
         const RETRIES: usize = CONCURRENT_REQUESTS - 1;
 
-        let payment = self.begin(proxy, "order-1003", AMOUNT);
+        let payment = PaymentRequest::new(proxy, "order-1003", AMOUNT);
         let send_at_once = |count| {
             (0..count)
                 .map(|_| payment.send())
@@ -159,6 +159,7 @@ impl Demo<'_> {
         let executed = last_response.unwrap_or_else(PaymentResponse::missing);
         self.check(&Step {
             action: "Send a new payment 50 times at once",
+            payments: &[&payment],
             response: format!("1 x {}, {conflicts} x 409 in-progress", executed.summary),
             is_expected_response: executed.summary == "201 executed" && conflicts == RETRIES,
             expected_charges: 1,
@@ -172,6 +173,7 @@ impl Demo<'_> {
             .count();
         self.check(&Step {
             action: "Retry the 49 conflicts",
+            payments: &[&payment],
             response: format!("{replays} x 201 replayed, identical bodies"),
             is_expected_response: replays == RETRIES,
             expected_charges: 1,
@@ -183,8 +185,8 @@ impl Demo<'_> {
     /// Sends each of several payments once while the API is stopped. They wait in oncegate until
     /// the API is back.
     async fn api_restart(&mut self, proxy: &str) -> Result<(), BoxError> {
-        let payments =
-            ["order-2001", "order-2002", "order-2003"].map(|key| self.begin(proxy, key, AMOUNT));
+        let payments = ["order-2001", "order-2002", "order-2003"]
+            .map(|key| PaymentRequest::new(proxy, key, AMOUNT));
 
         let socket = self.api.stop().await?;
         let restart = async {
@@ -201,9 +203,10 @@ impl Demo<'_> {
             .count();
         self.check(&Step {
             action: "Pay 3 orders while the API restarts",
+            payments: &payments.each_ref(),
             response: format!("{executed} x 201 executed, after a wait"),
             is_expected_response: executed == payments.len(),
-            expected_charges: payments.len(),
+            expected_charges: 1,
             note: "none failed",
         });
         Ok(())
@@ -212,13 +215,14 @@ impl Demo<'_> {
     /// The API crashes after charging but before responding. The outcome is unknown, so oncegate
     /// blocks the retry.
     async fn api_crash(&mut self, proxy: &str) -> Result<(), BoxError> {
-        let payment = self.begin(proxy, "order-1004", AMOUNT);
+        let payment = PaymentRequest::new(proxy, "order-1004", AMOUNT);
 
         self.api.set_behavior(Behavior::Crash);
         let first = payment.send().await?;
         self.api.set_behavior(Behavior::Respond);
         self.check(&Step {
             action: "Pay, API crashes before responding",
+            payments: &[&payment],
             response: first.to_string(),
             is_expected_response: first.summary == "502 outcome-unknown",
             expected_charges: 1,
@@ -228,6 +232,7 @@ impl Demo<'_> {
         let retry = payment.send().await?;
         self.check(&Step {
             action: "Retry after the API recovers",
+            payments: &[&payment],
             response: retry.to_string(),
             is_expected_response: retry.summary == "409 outcome-unknown",
             expected_charges: 1,
@@ -236,23 +241,14 @@ impl Demo<'_> {
         Ok(())
     }
 
-    /// Starts a scenario, whose charges are counted from zero, and returns its request.
-    fn begin(&mut self, address: &str, key: &'static str, amount: u64) -> PaymentRequest {
-        self.charges_before = self.api.charge_count();
-        PaymentRequest {
-            address: address.to_owned(),
-            key,
-            amount,
-        }
-    }
-
     /// Sends `payment`, and closes the connection while the API withholds its response.
     async fn lose_response(&mut self, payment: &PaymentRequest) -> Result<(), BoxError> {
         self.api.set_behavior(Behavior::Stall);
 
         // The client gives up only once the API has also made the charge. Otherwise a slow machine
         // could cancel the request before it reaches the API.
-        let charged = self.api.wait_for_charges(self.charges_before + 1);
+        let body = payment.body();
+        let charged = self.api.wait_for_charge(&body);
         let timeout = join(sleep(CLIENT_TIMEOUT), charged);
         let response = tokio::select! {
             response = payment.send() => response?,
@@ -261,6 +257,7 @@ impl Demo<'_> {
 
         self.check(&Step {
             action: "Pay 42.00, response is lost",
+            payments: &[payment],
             response: response.to_string(),
             is_expected_response: response.summary == NO_RESPONSE,
             expected_charges: 1,
@@ -271,11 +268,23 @@ impl Demo<'_> {
 
     /// Prints `step`. It passes if both the response and the number of charges are as expected.
     fn check(&mut self, step: &Step<'_>) {
-        let charges = self.api.charge_count() - self.charges_before;
-        let has_passed = step.is_expected_response && charges == step.expected_charges;
+        let mut counts = step
+            .payments
+            .iter()
+            .map(|payment| self.api.charges_of(&payment.body()));
+        let unexpected = counts.find(|count| *count != step.expected_charges);
+        let charges = unexpected.unwrap_or(step.expected_charges);
+
+        let verdict = if !step.is_expected_response || unexpected.is_some() {
+            Verdict::Unexpected
+        } else if charges > 1 {
+            Verdict::Duplicate
+        } else {
+            Verdict::Safe
+        };
 
         let row = format!("{:<38} {:<44} {charges:>6}", step.action, step.response);
-        self.printer.step(&row, has_passed, step.note);
+        self.printer.step(&row, verdict, step.note);
     }
 }
 
@@ -289,11 +298,7 @@ pub(super) async fn leave_unknown_payments(api: &PaymentApi, proxy: &str) -> Res
         ("order-1008", Behavior::CrashBeforeCharge),
         ("order-1009", Behavior::CrashBeforeCharge),
     ] {
-        let payment = PaymentRequest {
-            address: proxy.to_owned(),
-            key,
-            amount: AMOUNT,
-        };
+        let payment = PaymentRequest::new(proxy, key, AMOUNT);
         api.set_behavior(behavior);
         payment.send().await?;
     }
@@ -325,14 +330,25 @@ struct PaymentResponse {
 }
 
 impl PaymentRequest {
+    fn new(address: &str, key: &'static str, amount: u64) -> Self {
+        Self {
+            address: address.to_owned(),
+            key,
+            amount,
+        }
+    }
+
+    fn body(&self) -> Value {
+        json!({ "order_id": self.key, "amount": self.amount })
+    }
+
     /// Sends the request on a new connection. A timeout or a closed connection is not an error.
     async fn send(&self) -> Result<PaymentResponse, BoxError> {
-        let body = serde_json::json!({ "order_id": self.key, "amount": self.amount });
         let request = Request::post(format!("http://{}/payments", self.address))
             .header(header::AUTHORIZATION, "Bearer the-shop")
             .header(header::CONTENT_TYPE, "application/json")
             .header("Idempotency-Key", self.key)
-            .body(Bytes::from(body.to_string()))?;
+            .body(Bytes::from(self.body().to_string()))?;
 
         let no_tls = None;
         match HttpClient::new(no_tls, LIMITS).send(request).await {
@@ -355,8 +371,7 @@ impl PaymentResponse {
                 .unwrap_or_default()
         };
 
-        let problem: serde_json::Value =
-            serde_json::from_slice(response.body()).unwrap_or_default();
+        let problem: Value = serde_json::from_slice(response.body()).unwrap_or_default();
         let label = match problem["type"].as_str() {
             // The last segment of the URI names the problem.
             Some(uri) => uri.rsplit([':', '/']).next().unwrap_or(uri),
