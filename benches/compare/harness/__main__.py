@@ -13,12 +13,12 @@ from .idle import measure_idle_memory
 from .load import LoadRunner
 from .payment import Scope
 from .postgres import CONNECTIONS, Postgres, temporary_testbed
-from .processes import BenchmarkError
+from .processes import BenchmarkError, free_port
 from .sizes import measure_record_sizes
 from .testbed import Server
 
 # The scenarios of RESULTS.md. Large responses are last, because the stores stay busy with them afterwards.
-SCENARIOS = ["payment", "latency", "middleware", "small", "idle", "large"]
+SCENARIOS = ["payment", "latency", "persistence", "middleware", "small", "idle", "large"]
 
 
 def log_progress(text):
@@ -45,9 +45,23 @@ class Benchmark:
         return self.rounds([*self.nginx_cases, *cases], payment.PATH, rounds=7)
 
     def latency(self):
-        upstream = Server("upstream", self.testbed.upstream, self.testbed.upstream_port)
-        cases = [(upstream, "first", "no proxy"), *self.nginx_cases, *self.payment_cases]
+        cases = [self.no_proxy(), *self.nginx_cases, *self.payment_cases]
         return self.rounds(cases, payment.PATH, connections=1)
+
+    def persistence(self):
+        port = free_port()
+        self.testbed.start_redis(port, "--appendonly", "yes", "--appendfsync", "always")
+
+        instances = {
+            "no persistence": (self.testbed.new_redis_url(), Scope.TOKEN),
+            "no persistence" + report.LOOKUP: (self.testbed.new_redis_url(), Scope.LOOKUP),
+            "`appendfsync always`": (f"redis://127.0.0.1:{port}/0", Scope.TOKEN),
+            "`appendfsync always`" + report.LOOKUP: (f"redis://127.0.0.1:{port}/1", Scope.LOOKUP),
+        }
+        with concurrent.futures.ThreadPoolExecutor() as pool:
+            proxies = dict(zip(instances, pool.map(self.testbed.tutorial, *zip(*instances.values()))))
+
+        return self.rounds([self.no_proxy(), *cases_of(proxies, "first")], payment.PATH, connections=1, rounds=7)
 
     def middleware(self):
         return self.rounds(apps.cases(self.testbed, self.options.target), payment.PATH)
@@ -81,6 +95,9 @@ class Benchmark:
             for server, workload, label in cases:
                 results[label].append(self.runner.run(server, workload, path, connections, self.options.seconds))
         return results
+
+    def no_proxy(self):
+        return Server("upstream", self.testbed.upstream, self.testbed.upstream_port), "first", "no proxy"
 
     def nginx(self, access_log=False, has_lookup=False):
         label = "nginx" + (report.LOOKUP if has_lookup else "")

@@ -21,6 +21,7 @@ LOOKUP = ", with a lookup"
 TITLES = {
     "payment": "A usual payment, 32 connections",
     "latency": "A usual payment, 1 connection",
+    "persistence": "A usual payment, 1 connection, Redis with and without persistence",
     "middleware": "First executions of a usual payment in an app, 32 connections, Redis",
     "small": "Small requests without logs or encryption, 32 connections",
     "idle": f"{IDLE_CONNECTIONS:,} idle keep-alive connections",
@@ -69,7 +70,7 @@ def cells(scenario, cases, label):
         before, after = results
         each = (after - before) / IDLE_CONNECTIONS
         return {"MiB before": f"{before / 2**20:.1f}", "KiB per connection": f"{each / 1024:.1f}"}
-    if scenario == "latency":
+    if scenario in ("latency", "persistence"):
         added = median(results, "p50") - median(cases["no proxy"], "p50")
         return {"added µs": f"{added:,.0f}", **medians({"p50 µs": "p50", "p99 µs": "p99"})}
 

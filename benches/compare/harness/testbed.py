@@ -190,25 +190,12 @@ class Testbed:
         )
         self.upstream = self.nginx("upstream", http_config, self.upstream_port)
         self.redis_port = free_port()
-        self.redis = self.start(
-            [
-                "redis-server",
-                "--port",
-                str(self.redis_port),
-                "--bind",
-                "127.0.0.1",
-                "--save",
-                "",
-                "--appendonly",
-                "no",
-                "--dir",
-                directory,
-                "--maxclients",
-                "1000",
-            ],
-            "redis",
-            self.redis_port,
-        )
+        self.redis = self.start_redis(self.redis_port, "--appendonly", "no")
+
+    def start_redis(self, port, *persistence):
+        network = ["--port", str(port), "--bind", "127.0.0.1", "--maxclients", "1000"]
+        files = ["--dir", self.directory, "--save", "", *persistence]
+        return self.start(["redis-server", *network, *files], f"redis-{port}", port)
 
     def start(self, arguments, name, port, env=None, cwd=None):
         process = Process(arguments, os.path.join(self.directory, f"{name}.out"), port, env, cwd)
