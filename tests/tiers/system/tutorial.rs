@@ -164,6 +164,8 @@ impl Terminal {
                         self.expect(command, expected);
                     }
                 }
+                // This is output that only some readers get. It has a test of its own.
+                ("text", _) => {}
                 (language, _) => {
                     panic!("a reader would have to apply this {language} block by hand:\n{block}")
                 }
