@@ -32,7 +32,7 @@ def wait_for(url):
 
 def follow(set_key):
     steps = [step.splitlines() for block in blocks("console") for step in block.split("$ ")[1:]]
-    assert len(steps) == 4, steps
+    assert len(steps) == 3, steps
 
     # Without the tool that makes the key, no payment is sent. The last step counts them.
     for command, *_ in steps[:-1]:

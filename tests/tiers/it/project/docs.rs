@@ -367,7 +367,7 @@ fn check_prints_the_documented_output() {
     let dir = tempfile::tempdir().unwrap();
     let invalid = code_blocks("README.md", "toml")[0]
         .replace("\"POST\"", "\"post\"")
-        .replace("retention", "retension");
+        .replace("required", "requierd");
     fs::write(dir.path().join("bad.toml"), invalid).unwrap();
 
     let check = run_cli_in(dir.path(), &["check", "bad.toml"]);
@@ -412,6 +412,19 @@ fn explain_prints_the_documented_output() {
     );
 }
 
+/// The `docker` tier runs these files.
+#[test]
+fn compose_example_is_printed_as_shipped() {
+    assert_eq!(
+        code_blocks("README.md", "toml")[0],
+        read_repo_file("docker/config/oncegate.toml")
+    );
+    assert_eq!(
+        code_blocks("docs/guides/docker.md", "yaml")[0],
+        read_repo_file("docker/compose.yaml")
+    );
+}
+
 #[test]
 fn demo_prints_the_documented_output() {
     let demo = run_cli(&["demo"]);
@@ -423,7 +436,7 @@ fn demo_prints_the_documented_output() {
     let rows = |output: &str| -> Vec<String> {
         output
             .lines()
-            .filter(|line| line.contains(['✓', '✗']))
+            .filter(|line| line.contains(['✓', '✗']) || line.contains("CHARGES"))
             .map(|line| variable.replace_all(line.trim(), " ").into())
             .collect()
     };
