@@ -13,6 +13,7 @@ use std::{
 
 use bytes::Bytes;
 use oncegate_core::idempotency::RecordId;
+use rusqlite::Connection;
 
 use super::{
     clock::{Clock, StartupTime},
@@ -72,11 +73,10 @@ pub(in crate::store) fn inspect(path: &Path, max_size: u64) -> Vec<Finding> {
 
 /// Returns the encoded ID settings saved in the store at `path`, if it has any.
 pub(in crate::store) fn read_settings(path: &Path) -> Result<Option<Bytes>, BoxError> {
-    if is_missing_or_empty(path)? {
+    let Some(connection) = connect_to_tables(path)? else {
         return Ok(None);
-    }
+    };
 
-    let connection = connect_immutable(path)?;
     Ok(tables::settings(&connection)?)
 }
 
@@ -85,11 +85,10 @@ pub(in crate::store) fn sample_rows(
     path: &Path,
     limit: usize,
 ) -> Result<Vec<(RecordId, Row)>, BoxError> {
-    if is_missing_or_empty(path)? {
+    let Some(connection) = connect_to_tables(path)? else {
         return Ok(Vec::new());
-    }
+    };
 
-    let connection = connect_immutable(path)?;
     let now = Clock::new(StartupTime::current(), Some(tables::clock(&connection)?)).now();
     let entries = tables::list(&connection, Selection::All, None, limit, now)?;
 
@@ -97,6 +96,17 @@ pub(in crate::store) fn sample_rows(
         .into_iter()
         .filter_map(|entry| Some((entry.id, entry.row?)));
     Ok(unexpired.collect())
+}
+
+/// Returns `None` if the database file has no tables yet. Those of a new store are only in the
+/// write-ahead log until the first checkpoint.
+fn connect_to_tables(path: &Path) -> Result<Option<Connection>, BoxError> {
+    if is_missing_or_empty(path)? {
+        return Ok(None);
+    }
+
+    let connection = connect_immutable(path)?;
+    Ok(tables::exist(&connection)?.then_some(connection))
 }
 
 fn unusable_file(path: &Path, error: &FileError) -> Finding {
