@@ -34,6 +34,8 @@ const UNKNOWN_OUTCOMES: &str = "unknown outcomes";
 pub(crate) struct CheckResults {
     pub(crate) findings: Vec<Finding>,
     pub(crate) is_store_reachable: bool,
+    /// Whether the store shows that no route has enforced on it yet.
+    pub(crate) is_store_new: bool,
 }
 
 /// Checks the upstream, lookup services, the store, the certificates, the file descriptor limit and
@@ -54,10 +56,12 @@ pub(crate) async fn run_checks(settings: &Settings) -> CheckResults {
         .all(|finding| finding.severity != CheckStatus::Unreachable);
     findings.extend(store_findings);
 
+    let mut is_store_new = false;
     if is_store_reachable && settings.store.location != Location::Memory {
         // `diagnose` reports what a start with these ID settings would do, given the stored ones.
         let own = settings.id_settings();
         let stored = open::read_settings(&settings.store).await;
+        is_store_new = matches!(stored, Ok(None));
         findings.extend(id_settings::diagnose(&own, stored));
         findings.extend(encryption::diagnose(&settings.store).await);
         findings.extend(open::inspect_address(&settings.store).await);
@@ -72,6 +76,7 @@ pub(crate) async fn run_checks(settings: &Settings) -> CheckResults {
     CheckResults {
         findings,
         is_store_reachable,
+        is_store_new,
     }
 }
 
@@ -279,7 +284,10 @@ fn check_token_file(address: &str, file: &TokenFile) -> Finding {
 /// Counts the unknown records in the index of a PostgreSQL or Redis store, which works even if no
 /// instance is running. Returns `None` for an unused database, and for the stores that only the
 /// running instance can open.
-pub(crate) async fn check_unknown_in_store(settings: &store::Settings) -> Option<Finding> {
+pub(crate) async fn check_unknown_in_store(
+    settings: &store::Settings,
+    is_store_new: bool,
+) -> Option<Finding> {
     let unusable = |error: &dyn Error| {
         let message = format!("cannot be counted: {}", with_sources(error));
         let remedy = "fix any other problems with the store, and run this command again";
@@ -310,7 +318,7 @@ pub(crate) async fn check_unknown_in_store(settings: &store::Settings) -> Option
     };
 
     Some(match unresolved::try_count(&store).await {
-        Ok(counted) => describe_unknown_count(counted),
+        Ok(counted) => describe_unknown_count(counted, is_store_new),
         Err(error) => Finding::error(
             UNKNOWN_OUTCOMES,
             format!("cannot be counted: {}", with_sources(&error)),
@@ -321,7 +329,7 @@ pub(crate) async fn check_unknown_in_store(settings: &store::Settings) -> Option
 
 /// Returns the finding about the unknown records, which is a warning if there are any. They are
 /// counted in the store's index, so the count is only a lower bound unless `is_complete` is set.
-pub(crate) fn describe_unknown_count(counted: UnknownCount) -> Finding {
+pub(crate) fn describe_unknown_count(counted: UnknownCount, is_store_new: bool) -> Finding {
     let check = UNKNOWN_OUTCOMES;
     let UnknownCount {
         totals,
@@ -330,13 +338,13 @@ pub(crate) fn describe_unknown_count(counted: UnknownCount) -> Finding {
     let count = totals.count;
     let expiring = totals.expiring;
 
-    if count == 0 && is_complete {
+    // The first instance builds the index, and only a route that enforces leaves unknown records.
+    if count == 0 && (is_complete || is_store_new) {
         return Finding::ok(check, "none");
     }
     if count == 0 {
         let message = "none found, but the index is not built yet or could not be read";
-        let remedy = "none is needed for a store that has never been used; otherwise check all \
-                      records with `oncegate keys list --state unknown`";
+        let remedy = "check all records with `oncegate keys list --state unknown`";
         return Finding::warning(check, message, remedy);
     }
 

@@ -96,19 +96,20 @@ async fn check_deployment(settings: &Settings) -> Vec<Finding> {
     let CheckResults {
         mut findings,
         is_store_reachable,
+        is_store_new,
     } = run_checks(settings).await;
 
     if is_store_reachable {
-        findings.extend(check_unknown_records(settings).await);
+        findings.extend(check_unknown_records(settings, is_store_new).await);
     }
-    findings.extend(check_running_instance(settings).await);
+    findings.extend(check_running_instance(settings, is_store_new).await);
     findings
 }
 
 /// Counts unknown records in a shared store, or else from a running instance's metrics. Returns
 /// `None` if there is neither.
-async fn check_unknown_records(settings: &Settings) -> Option<Finding> {
-    if let Some(finding) = doctor::check_unknown_in_store(&settings.store).await {
+async fn check_unknown_records(settings: &Settings, is_store_new: bool) -> Option<Finding> {
+    if let Some(finding) = doctor::check_unknown_in_store(&settings.store, is_store_new).await {
         return Some(finding);
     }
 
@@ -118,8 +119,8 @@ async fn check_unknown_records(settings: &Settings) -> Option<Finding> {
         return None;
     };
 
-    let metrics = Metrics { text };
-    Some(doctor::describe_unknown_count(metrics.unknown_count()))
+    let counted = Metrics { text }.unknown_count();
+    Some(doctor::describe_unknown_count(counted, is_store_new))
 }
 
 /// The response of `/metrics`, in the Prometheus text format.
@@ -183,7 +184,7 @@ impl Metrics {
 }
 
 /// Queries `/readyz`. Returns `None` if the admin API is disabled.
-async fn check_running_instance(settings: &Settings) -> Option<Finding> {
+async fn check_running_instance(settings: &Settings, is_store_new: bool) -> Option<Finding> {
     const CHECK: &str = "instance";
 
     let address = admin_client::connect_address(settings.admin.listen.as_deref()?);
@@ -199,6 +200,11 @@ async fn check_running_instance(settings: &Settings) -> Option<Finding> {
             );
             let remedy = "see \"Readiness reasons\" in docs/reference/admin-api.md";
             Finding::error(CHECK, message, remedy)
+        }
+        Err(RequestError::Connect(_)) if is_store_new => {
+            let message =
+                format!("not running, as expected before a first start (admin API at {address})");
+            Finding::ok(CHECK, message)
         }
         Err(RequestError::Connect(_)) => {
             let message = format!("not running (cannot connect to {address})");

@@ -11,6 +11,7 @@ mod client_disconnect;
 mod compression;
 mod concurrency;
 mod encryption;
+mod first_run;
 mod formats;
 mod key_reuse;
 mod keys_command;

@@ -310,7 +310,7 @@ fn every_retry_gets_what_it_got_before(from: &Backend, to: &Backend) {
         3
     );
     proxy.send(&order("fresh")).assert_executed(201);
-    assert_eq!(proxy.log_count("new namespace"), 0);
+    assert_eq!(proxy.log_count("the store is new"), 0);
     latch.open();
 }
 

@@ -9,11 +9,11 @@ const CONSEQUENCE: &str = "A retry of an earlier request whose record ID changes
 const NEEDLESS_FLAG: &str =
     "the store already has these settings; omit --accept-config-change on the next deploy";
 
-/// The warning about a store that has no settings yet. [`decide`] puts "initialising a" before it.
+/// The warning about a store that has no settings yet. One that has lost them looks the same.
 pub(super) const NEW_STORE: &str =
-    "new namespace: the store is new, so retries of requests that used another one execute again";
-pub(super) const NEW_STORE_REMEDY: &str = "unless this is a first deployment, check `store.url` \
-     and `store.namespace`, or copy the old store's records with `oncegate migrate --from URL`";
+    "expected on a first start, or after shadow mode: the store is new";
+pub(super) const NEW_STORE_REMEDY: &str = "otherwise its records are missing, and retries execute \
+     again: check `store.url` and `store.namespace`, or copy the old store with `oncegate migrate`";
 
 /// Whether an instance may use settings that derive other record IDs than the accepted ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -136,7 +136,7 @@ pub(super) fn decide(
 
     let warning = match (verdict, permission) {
         (Verdict::New, Denied | RevertOnly | RoutesOnly | Allowed) => {
-            format!("initialising a {NEW_STORE}; {NEW_STORE_REMEDY}")
+            format!("{NEW_STORE}; {NEW_STORE_REMEDY}")
         }
 
         (Verdict::Same, Denied | RevertOnly | RoutesOnly) => return Ok(None),

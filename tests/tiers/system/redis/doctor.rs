@@ -171,6 +171,8 @@ fn checks_that_cannot_run_do_not_pass() {
     let rules = ["on", ">pw", "~*", "+@all", "-zrange", "-zinter", "-zunion"];
     redis.command(&[&["ACL", "SETUSER", "proxy"], &rules[..]].concat());
     let config = Proxy::builder(&upstream).store(&redis.url().replace("://", "://proxy:pw@"));
+    // A new store would have no unknown outcomes to count, and no instance to expect.
+    drop(Proxy::builder(&upstream).store(&redis.url()).start());
 
     let (code, rows) = write_config_and_run_doctor(&config);
 

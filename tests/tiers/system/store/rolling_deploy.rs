@@ -17,7 +17,7 @@ const ACCEPT_FLAG: &str = "--accept-config-change";
 const PARTNERS: &str = "name = \"partners\"\npath = \"/partners\"\nscope = [\"header:X-Partner\"]";
 const ROLLBACK: &str = "returning to the previous settings";
 const CHECK: &str = "store configuration";
-const NEW_NAMESPACE: &str = "initialising a new namespace";
+const NEW_STORE: &str = "the store is new";
 
 fn order(key: &str) -> Req {
     Req::post("/partners")
@@ -202,14 +202,14 @@ fn doctor_compares(backend: &Backend) {
     builder.write();
     let finding = row(&doctor(&builder.file()).1, CHECK);
     assert!(
-        ["warn", "new namespace", "oncegate migrate"]
+        ["warn", NEW_STORE, "oncegate migrate"]
             .iter()
             .all(|part| finding.contains(part)),
         "{finding}"
     );
     let proxy = builder.start();
     proxy.wait_log("a warning", |event| {
-        event["level"] == "WARN" && event.to_string().contains(NEW_NAMESPACE)
+        event["level"] == "WARN" && event.to_string().contains(NEW_STORE)
     });
     assert!(row(&doctor(&builder.file()).1, CHECK).contains("same record IDs"));
     expect_diagnosis(&builder.route(PARTNERS), "fail");
@@ -229,7 +229,7 @@ fn only_the_first_start_in_a_namespace_logs_its_initialisation() {
         let proxy = builder
             .set("store", &format!("namespace = {namespace:?}"))
             .start();
-        assert_eq!(proxy.log_count(NEW_NAMESPACE), count);
+        assert_eq!(proxy.log_count(NEW_STORE), count);
         proxy.send(&order("k")).assert_marked(201, status);
     }
 }
