@@ -26,6 +26,7 @@ mod output;
 mod report;
 mod run;
 mod token;
+mod wrong_guess;
 
 use clap::{CommandFactory, Parser, Subcommand};
 
@@ -145,7 +146,8 @@ impl Cli {
             Ok(cli) => cli.execute().unwrap_or_else(CliError::print),
             // The arguments are invalid. If the message cannot be written to standard error, there
             // is nowhere to report that.
-            Err(error) if error.use_stderr() => {
+            Err(mut error) if error.use_stderr() => {
+                wrong_guess::add_tip(&mut error, &Self::command(), std::env::args_os().skip(1));
                 let _ = error.print();
                 Exit::Usage
             }

@@ -8,6 +8,7 @@
 //! or cryptography.
 
 mod admin_only;
+mod bare_variables;
 mod comma_list;
 mod de;
 mod diagnostic;
@@ -252,6 +253,10 @@ fn parse_tree<'i>(text: &'i str, name: &str, layers: &ConfigSource) -> ParsedTre
     let mut sink = Sink::new(redact::source(name, text));
     let (mut table, syntax_errors) = DeTable::parse_recoverable(text);
 
+    // This precedes the merge, because flags and variables are literal text.
+    for value in table.get_ref().values() {
+        bare_variables::check(value, &mut sink);
+    }
     layers.check_variable_names(table.get_ref(), &mut sink);
     layers.merge(table.get_mut(), &mut sink);
 

@@ -134,6 +134,9 @@ fn unknown_key_hint(name: &str, table: &Value, path: &str) -> Option<String> {
             "write `[route.{name}]` for the route above it, or `[defaults.{name}]` for all routes"
         ));
     }
+    if let Some(hint) = wrong_guess_hint(name, path) {
+        return Some(hint.to_owned());
+    }
     if let Some(suggestion) = closest_match(name, valid_names.iter().copied()) {
         return Some(format!("did you mean `{suggestion}`?"));
     }
@@ -144,6 +147,35 @@ fn unknown_key_hint(name: &str, table: &Value, path: &str) -> Option<String> {
         return Some(format!("valid keys are {}", quoted_list(&valid_names)));
     }
     None
+}
+
+/// Names the setting for a table or key that other programs have. `path` is the table in which
+/// `name` was written.
+fn wrong_guess_hint(name: &str, path: &str) -> Option<&'static str> {
+    let hint = match (path, name) {
+        ("" | "store", "redis" | "redis_url" | "valkey") => {
+            r#"set `url = "redis://HOST:6379/0"` in `[store]`"#
+        }
+        ("" | "store", "postgres" | "postgresql" | "database" | "database_url" | "db") => {
+            r#"set `url = "postgres://USER@HOST/DB"` in `[store]`"#
+        }
+        ("", "storage" | "cache" | "sqlite") | ("store", "type" | "backend" | "host" | "port") => {
+            "`url` in `[store]` names the store, as in `redis://HOST:6379/0`, \
+             `postgres://USER@HOST/DB` or `file:PATH`"
+        }
+        ("", "api" | "backend" | "target" | "origin") | ("upstream", "address" | "port") => {
+            r#"set `url = "http://HOST:PORT"` in `[upstream]`"#
+        }
+        ("" | "server", "port" | "bind" | "address") | ("server", "host") => {
+            r#"set `listen = "HOST:PORT"` in `[server]`"#
+        }
+        ("", "metrics") | ("admin", "port" | "bind" | "address" | "host") => {
+            r#"set `listen = "HOST:PORT"` in `[admin]`, which also serves the metrics"#
+        }
+        ("", "logging") => "did you mean `log`?",
+        _ => return None,
+    };
+    Some(hint)
 }
 
 /// Suggests a fix for a key that is not misspelled, but unknown in `[defaults]` or a route. `rules`

@@ -11,3 +11,4 @@ mod key_sources;
 mod keys;
 mod openapi;
 mod running_proxy;
+mod wrong_guesses;
