@@ -24,6 +24,8 @@ const SEARCH_DELAY_MS = 200;
 
 const NO_RECORD =
   "A refused request leaves no record, and a record may have been released or have expired.";
+const WHAT_IS_SEARCHED =
+  "Only references and IDs are searched. A route's “reference” setting chooses its references.";
 const LOOK_UNDER_ALL = "Other records are under All.";
 const LIST_HINT =
   "A list matches whole references. To find a part or a request ID, remove the double quotes. " +
@@ -223,7 +225,8 @@ function noMatchText(query, list) {
   if (!query) return view().empty;
 
   const { noMatch, noMatchHint } = view();
-  const sentences = [`${noMatch} ${list ? "this list" : `“${query}”`}.`, noMatchHint];
+  const searched = list ? "this list" : `“${query}”`;
+  const sentences = [`${noMatch} ${searched}.`, WHAT_IS_SEARCHED, noMatchHint];
   if (list) sentences.push(LIST_HINT);
   return sentences.join(" ");
 }

@@ -74,6 +74,9 @@ enum Format {
     Csv,
 }
 
+const SEARCH_HINT: &str = "hint: only references and IDs are searched. An idempotency key is found \
+    only if its route had `reference = [\"key\"]`; otherwise use `oncegate keys show --key KEY`\n";
+
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     let client = args.connection.client()?;
     let limit = args.limit.unwrap_or(usize::MAX);
@@ -133,6 +136,9 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
 
     if args.format == Format::Text && listing.records.is_empty() {
         output::print_stderr("no records\n");
+    }
+    if listing.records.is_empty() && args.search.is_some() {
+        output::print_stderr(SEARCH_HINT);
     }
     if listing.records.is_empty()
         && let Some(route) = &args.route

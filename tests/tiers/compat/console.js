@@ -221,7 +221,7 @@ const scenarios = {
 
     for (const text of [" ", "\n", "order"]) {
       await pasteColumn(page, [text]);
-      await waitForText(page, "No unknown record matches this list.");
+      await waitForText(page, "No unknown record matches this list. Only references and IDs");
       await expectNoAction(page);
     }
 
@@ -472,7 +472,9 @@ const scenarios = {
     assert.ok(!link.includes(token));
 
     await scanFor(page, "order-404");
-    await waitForText(page, "No record matches “order-404”. A refused request leaves no record");
+    await waitForText(page, "No record matches “order-404”. Only references and IDs are searched.");
+    await waitForText(page, "A refused request leaves no record");
+    await screenshot(page, "empty-search");
 
     // A colleague opens the link in another browser.
     const colleague = await open(browser);
