@@ -66,7 +66,7 @@ pub(crate) struct Summary {
     pub(crate) chart: Vec<Series>,
     /// The protected requests that got neither a 2xx nor a form redirect.
     pub(crate) others: Vec<SummaryRow>,
-    /// The requests that had a key, and were not protected.
+    /// The requests that were not protected, although they had a key or a `request-hash` route.
     pub(crate) unprotected: Vec<SummaryRow>,
     /// One for each shadow route that has had a request to evaluate.
     pub(crate) predictions: Vec<Prediction>,

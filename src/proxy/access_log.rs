@@ -21,7 +21,10 @@ pub(super) use self::call_log::CallLog;
 use super::{
     ConfigSnapshot, Proxy,
     recent::{self, Answer, RecentAnswers},
-    reply::{IdempotencyStatus, problem::Problem},
+    reply::{
+        IdempotencyStatus,
+        problem::{Problem, cause},
+    },
     request::{InboundHead, RequestContext, client, is_trusted, is_unread_key_header},
 };
 use crate::{
@@ -89,6 +92,8 @@ pub(crate) struct AccessLog {
     route_metrics: Arc<RouteMetrics>,
     /// Where the answer is counted, or `None` if the request has no key.
     recent_answers: Option<Arc<RecentAnswers>>,
+    /// Whether the request is unprotected because `request-hash` has found no caller.
+    has_no_caller: bool,
     pub(super) record_id: Option<RecordId>,
     pub(super) upstream: Option<LastAddress>,
     pub(super) is_cancellation: bool,
@@ -135,6 +140,7 @@ impl AccessLog {
             route: None,
             route_metrics: Arc::clone(&proxy.unrouted_metrics),
             recent_answers: None,
+            has_no_caller: false,
             record_id: None,
             upstream: None,
             is_cancellation: false,
@@ -186,8 +192,14 @@ impl AccessLog {
         self.recent_answers = is_counted.then(|| Arc::clone(config.recent_answers(route)));
     }
 
-    /// Returns whether the request counts as a recent answer. One that is passed through does so
-    /// exactly if it has a header from which any route reads its key.
+    /// Records that the request is unprotected because `request-hash` has found no caller.
+    pub(super) fn set_no_caller(&mut self) {
+        self.has_no_caller = true;
+        self.cause = Some(cause::NO_CALLER);
+    }
+
+    /// Returns whether the request counts as a recent answer. One that is passed through does so if
+    /// it has a header from which any route reads its key, or if its hash lacks only a caller.
     pub(crate) fn has_key(&self) -> bool {
         self.recent_answers.is_some()
     }
@@ -400,7 +412,11 @@ impl Drop for AccessLog {
                 client_closed: self.client_closed,
                 repeat: recent::is_repeat(self.outcome),
             };
-            recent_answers.add(answer, self.outcome, timestamp::now());
+            if self.has_no_caller {
+                recent_answers.add_without_caller(answer, timestamp::now());
+            } else {
+                recent_answers.add(answer, self.outcome, timestamp::now());
+            }
         }
 
         self.write(total);

@@ -222,6 +222,7 @@ fn record_passthrough(
             observations.record_without_key(&request.headers);
             "its route does not read that header; check `key.sources`"
         }
+        PassthroughReason::NoCaller => return observations.record_without_key(&request.headers),
         PassthroughReason::Method => {
             if has_key && !request.method.is_safe() {
                 observations.record_unprotected_method(&request.method);

@@ -15,6 +15,7 @@ mod upstream_wait;
 
 use std::{sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use oncegate_core::{
     idempotency::{
         CancelHeader, Disposition, IdempotencyKey, Intent, Rejection, StoredResponse,
@@ -63,6 +64,7 @@ pub(super) async fn protect(
     access: &mut AccessLog,
 ) -> Result<Reply, ProxyError> {
     let upstream = &context.config.upstream;
+    let policy = &route.policy;
     let mut wait = WaitState::Direct;
 
     let caller = loop {
@@ -77,6 +79,10 @@ pub(super) async fn protect(
                 let waiting =
                     wait_to_identify(context, route, key, upload, &mut parsed, wait, access);
                 wait = Box::pin(waiting).await?;
+            }
+            Err(cause) if context.cancel.forwards_unidentified(policy, key, &cause) => {
+                let forwarding = forward_without_caller(context, route, upload, parsed, access);
+                return Box::pin(forwarding).await;
             }
             Err(cause) => return Err(context.cancel.on_unidentified(cause).into()),
         }
@@ -163,6 +169,25 @@ async fn deny(context: &RequestContext, response: AuthResponse, upload: &mut imp
     reply
 }
 
+/// Forwards a request whose key was its hash, and which has turned out to have no caller.
+async fn forward_without_caller(
+    context: &RequestContext,
+    route: &Route,
+    upload: &mut impl Upload,
+    parsed: Option<Box<ParsedBody>>,
+    access: &mut AccessLog,
+) -> Result<Reply, ProxyError> {
+    let observations = context.config.observations(route);
+    observations.record_without_key(&context.inbound.parts.headers);
+    access.set_no_caller();
+
+    let body = match parsed {
+        Some(parsed) => parsed.bytes,
+        None => read_body(context, route.policy.max_request_body, upload, access).await?,
+    };
+    forward_unclaimed(context, body, RequestOutcome::Passthrough, access).await
+}
+
 /// Forwards the request without a claim, because the store is down and the route has
 /// `store_down = "bypass"`.
 async fn bypass(operation: &Operation<'_>, access: &mut AccessLog) -> Result<Reply, ProxyError> {
@@ -171,10 +196,21 @@ async fn bypass(operation: &Operation<'_>, access: &mut AccessLog) -> Result<Rep
     // The request counts towards the route's `max_executions` until this function returns.
     let _permit = context.route_permit(operation.route)?;
 
-    let head = context.outbound_head(RequestKind::Protected)?;
-    let body = body::full(operation.body.clone());
     context.proxy.observations.record_bypass();
     access.cause = Some(StoreError::unreachable_cause());
+
+    let body = operation.body.clone();
+    forward_unclaimed(context, body, RequestOutcome::Bypassed, access).await
+}
+
+async fn forward_unclaimed(
+    context: &RequestContext,
+    body: Bytes,
+    outcome: RequestOutcome,
+    access: &mut AccessLog,
+) -> Result<Reply, ProxyError> {
+    let head = context.outbound_head(RequestKind::Protected)?;
+    let body = body::full(body);
 
     // As with a protected request, the call continues if an HTTP/1 client disconnects.
     let ForwardResult { response, .. } =
@@ -183,7 +219,7 @@ async fn bypass(operation: &Operation<'_>, access: &mut AccessLog) -> Result<Rep
     Ok(Reply {
         response,
         status: IdempotencyStatus::Unprotected,
-        outcome: RequestOutcome::Bypassed,
+        outcome,
     })
 }
 

@@ -6,7 +6,7 @@
 use std::{array, cmp::Reverse, collections::BTreeMap};
 
 use http::{HeaderMap, StatusCode};
-use oncegate_core::idempotency::{Admission, Overload, Rejection, WallMillis};
+use oncegate_core::idempotency::{Admission, Overload, PassthroughReason, Rejection, WallMillis};
 use parking_lot::Mutex;
 
 use super::{Settings, reply::problem::cause};
@@ -26,13 +26,14 @@ const MIN_FAILURES: u64 = 5;
 /// With more successes than this for each failure, the failures are less than a fifth.
 const MAX_SUCCESSES_PER_FAILURE: u64 = 4;
 
-/// Returns whether a request has a key, may have one in a body that has not been parsed, or is
-/// refused. Only those are counted.
+/// Returns whether a request has a key, may have one in a body that has not been parsed, would have
+/// one if it had a caller, or is refused. Only those are counted.
 pub(super) fn is_counted(admission: &Admission, settings: &Settings, headers: &HeaderMap) -> bool {
     match admission {
         Admission::Protect(_)
         | Admission::Reject(_)
         | Admission::NeedsBody
+        | Admission::Passthrough(PassthroughReason::NoCaller)
         | Admission::Shadow(Ok(_) | Err(Rejection::KeyInvalid(_))) => true,
         Admission::Passthrough(_) | Admission::Shadow(Err(_)) => settings.has_key_header(headers),
     }
@@ -132,6 +133,18 @@ struct Table {
     total_failures: u64,
 }
 
+impl Table {
+    /// Only the first of equal answers allocates.
+    fn add_to_group(&mut self, answer: Answer, now: WallMillis) {
+        let group = self.groups.entry(answer).or_insert_with(|| Group {
+            counts: MinuteCounts::default(),
+            last_at: now,
+        });
+        group.counts.add(now);
+        group.last_at = now;
+    }
+}
+
 #[derive(Debug)]
 struct Group {
     counts: MinuteCounts,
@@ -139,16 +152,10 @@ struct Group {
 }
 
 impl RecentAnswers {
-    /// Counts a request that has ended. Only the first of equal answers allocates.
+    /// Counts a request that has ended.
     pub(super) fn add(&self, answer: Answer, outcome: RequestOutcome, now: WallMillis) {
         let mut table = self.0.lock();
-
-        let group = table.groups.entry(answer).or_insert_with(|| Group {
-            counts: MinuteCounts::default(),
-            last_at: now,
-        });
-        group.counts.add(now);
-        group.last_at = now;
+        table.add_to_group(answer, now);
 
         if answer.is_success() {
             table.successes.add(now);
@@ -156,6 +163,12 @@ impl RecentAnswers {
             table.failures.add(now);
             table.total_failures += 1;
         }
+    }
+
+    /// Counts a request that has no caller. Anyone can send one, so it can neither raise nor hide
+    /// `requests-failing`.
+    pub(super) fn add_without_caller(&self, answer: Answer, now: WallMillis) {
+        self.0.lock().add_to_group(answer, now);
     }
 
     /// Returns how many answers have ever counted towards `requests-failing`.

@@ -11,7 +11,7 @@ use http_body_util::BodyExt as _;
 use hyper::upgrade::OnUpgrade;
 use oncegate_core::{
     idempotency::{
-        Admission, Rejection, RequestHead,
+        Admission, PassthroughReason, Rejection, RequestHead,
         identity::caller::{PeerTrust, strip_untrusted_headers},
     },
     routes::Routed,
@@ -190,7 +190,9 @@ pub(crate) async fn respond(
         }
         Admission::Passthrough(reason) => {
             let has_key = access.has_key();
-            if has_key || AccessLog::is_enabled() {
+            if reason == PassthroughReason::NoCaller {
+                access.set_no_caller();
+            } else if has_key || AccessLog::is_enabled() {
                 access.cause = Some(cause::unprotected(reason, &route, &context, has_key));
             }
 
@@ -217,7 +219,7 @@ pub(crate) async fn respond(
     }
 
     access.outcome = reply.outcome;
-    if needs_idempotency_status {
+    if needs_idempotency_status && reply.outcome != RequestOutcome::Passthrough {
         add_idempotency_status(&mut reply, &context.inbound.parts, access);
     }
     access.count_answer(&context.config, &route, status);

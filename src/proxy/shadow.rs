@@ -17,8 +17,12 @@ use hyper::upgrade::OnUpgrade;
 use oncegate_core::{
     idempotency::{
         Caller, Disposition, IdempotencyKey, IdentityFailure, Intent, Outcome, Rejection,
-        effect::Effect, identity::caller::VerifiedIdentity,
-        policy::response_conditions::ResponseFields, protocol::decide, record::UnknownReason,
+        TokenRejection,
+        effect::Effect,
+        identity::{caller::VerifiedIdentity, key_lookup::leaves_hash_absent},
+        policy::{KeyRules, response_conditions::ResponseFields},
+        protocol::decide,
+        record::UnknownReason,
         shadow,
     },
     routes::Route,
@@ -126,9 +130,9 @@ pub(super) async fn forward(
     access: &mut AccessLog,
 ) -> Response<Body> {
     let (sender, receiver) = oneshot::channel();
-    let upload = start_observer(context, Arc::clone(&route), key, upload, receiver).await;
-    let inbound = Arc::clone(&context.inbound);
     access.cause = Some(cause::shadowed(&route));
+    let upload = start_observer(context, Arc::clone(&route), key, upload, receiver, access).await;
+    let inbound = Arc::clone(&context.inbound);
 
     let ForwardResult { response, outcome } =
         passthrough::forward(context, upload, upgrade, access).await;
@@ -165,6 +169,7 @@ async fn start_observer(
     key: AdmittedKey,
     upload: impl Upload,
     forwarded: oneshot::Receiver<Forwarded>,
+    access: &mut AccessLog,
 ) -> Body {
     let proxy = &context.proxy;
     let observations = context.config.observations(&route);
@@ -197,6 +202,10 @@ async fn start_observer(
     // If the head alone would be rejected, the observer needs no body, so it is not wrapped.
     let (upload, request) = match identity {
         Ok(identity) => {
+            if identity.has_no_caller_for_hash(&route.policy.key) {
+                access.set_no_caller();
+            }
+
             let (observed_upload, body) = ObservedUpload::new(upload, context, &route);
             let request = PendingRequest { identity, body };
             (observed_upload.boxed_unsync(), Ok(request))
@@ -281,6 +290,11 @@ impl PendingIdentity {
             }),
         }
     }
+
+    fn has_no_caller_for_hash(&self, rules: &KeyRules) -> bool {
+        let cause = self.caller.as_ref().err();
+        rules.has_request_hash() && cause.is_some_and(|cause| leaves_hash_absent(rules, cause))
+    }
 }
 
 /// A caller, as far as it can be identified without waiting.
@@ -323,7 +337,10 @@ impl PendingCaller {
                 let failure = IdentityFailure::NoId(StatusCode::TOO_MANY_REQUESTS);
                 Err(Rejection::IdentityUnavailable(failure))
             }
-            Identified::Denied(_) | Identified::LoggedOut(_) => Err(Rejection::CallerUnknown),
+            // Like a missing JWT, this is refused even if the key is a `request-hash`.
+            Identified::Denied(_) | Identified::LoggedOut(_) => {
+                Err(Rejection::CallerUnverified(TokenRejection::Missing))
+            }
         }
     }
 }

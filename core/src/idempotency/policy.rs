@@ -229,6 +229,18 @@ impl ScopeRules {
             .any(|source| matches!(source, ScopeSource::Jwt(_)))
     }
 
+    /// Returns whether `scope` lists a JWT, a client certificate or `forward-auth`, which the proxy
+    /// must verify before it knows the caller.
+    pub(crate) fn needs_verification(&self) -> bool {
+        self.sources.iter().any(|source| match source {
+            ScopeSource::Jwt(_) | ScopeSource::ClientCert | ScopeSource::ForwardAuth => true,
+            ScopeSource::Header(_)
+            | ScopeSource::TrustedHeader(_)
+            | ScopeSource::Cookie(_)
+            | ScopeSource::Query(_) => false,
+        })
+    }
+
     /// Returns the names of the query parameters listed in `scope`.
     pub fn query_names(&self) -> impl Iterator<Item = &str> {
         self.sources

@@ -198,7 +198,10 @@ impl Route {
         // A request that is forwarded for another reason than a missing key, such as its method,
         // would not be protected even if it had a key. Its path does not matter.
         if let Admission::Passthrough(reason) = admission
-            && reason != PassthroughReason::NoKey
+            && !matches!(
+                reason,
+                PassthroughReason::NoKey | PassthroughReason::NoCaller
+            )
         {
             return admission;
         }

@@ -291,7 +291,7 @@ fn admit_undecided<'t>(
     let mut first_finding_no_key = None;
     for &route in possible {
         match route.admit(head, None) {
-            Admission::Passthrough(PassthroughReason::NoKey) => {
+            Admission::Passthrough(PassthroughReason::NoKey | PassthroughReason::NoCaller) => {
                 first_finding_no_key.get_or_insert(route);
             }
             Admission::Passthrough(_) => {}

@@ -29,7 +29,7 @@ export function recentAnswers({ summary, now }) {
   return [
     element("div", { class: "traffic" }, repeats(summary.repeats), chart(summary.chart, Date.parse(now))),
     ...answerList("Other answers", summary.others),
-    ...answerList("Not protected, although they had a key", summary.unprotected),
+    ...answerList("Not protected", summary.unprotected),
     ...summary.predictions.map(({ route, text }) => element("p", {}, `Enforcing ${routeLabel(route)} ${text}`)),
   ];
 }

@@ -282,7 +282,7 @@ impl<'s> Explainer<'s, '_> {
         &self,
         key: &IdempotencyKey,
         credentials: &VerifiedIdentity,
-    ) -> Result<Operation, Rejection> {
+    ) -> Result<Operation, EarlyEnd> {
         let request = self.request;
         let policy = &self.route.policy;
         let head = request.head();
@@ -295,13 +295,20 @@ impl<'s> Explainer<'s, '_> {
             credentials,
             key,
         );
-        let (caller, record_id) =
-            identified.map_err(|error| request.cancel.on_unidentified(error.into()))?;
-        let intent = request.cancel.intent(policy, key, &caller)?;
+        let (caller, record_id) = match identified.map_err(Rejection::from) {
+            Ok(identified) => identified,
+            Err(cause) if request.cancel.forwards_unidentified(policy, key, &cause) => {
+                let reason = describe_passthrough(PassthroughReason::NoCaller, policy);
+                return Err(EarlyEnd::PassedThrough { reason });
+            }
+            Err(cause) => return Err(request.cancel.on_unidentified(cause).into()),
+        };
+        let intent = request.cancel.intent(policy, key, &caller);
+        let intent = intent.map_err(Rejection::from)?;
 
         let limit = policy.max_request_body;
         if request.body.len() as u64 > limit {
-            return Err(Rejection::RequestTooLarge { limit });
+            return Err(Rejection::RequestTooLarge { limit }.into());
         }
 
         Ok(Operation {
@@ -428,12 +435,7 @@ fn describe_route(route: &Route) -> String {
 fn describe_key(route: &Route, request: &ExplainRequest) -> String {
     let policy = &route.policy;
     let fields = route.read_fields(&request.head(), &request.body);
-    let lookup = find_key(
-        &policy.key,
-        &policy.fingerprint,
-        &request.head(),
-        Some(&fields),
-    );
+    let lookup = find_key(policy, &request.head(), Some(&fields));
 
     if let Ok(KeyLookup::Found(key, source)) = lookup
         && matches!(source, KeySource::Field(_) | KeySource::Combined(_))
@@ -659,7 +661,7 @@ fn rejection_reason(rejection: &Rejection, policy: &Policy) -> String {
             InvalidRequest::HopByHopAbuse => {
                 "the Connection header lists a header that must reach the upstream, or is too long"
             }
-            InvalidRequest::AmbiguousCredential => {
+            InvalidRequest::AmbiguousCredential | InvalidRequest::RepeatedCookie => {
                 "a credential listed in `scope` appears more than once"
             }
             InvalidRequest::MethodOverride => {
@@ -710,6 +712,11 @@ fn describe_passthrough(reason: PassthroughReason, policy: &Policy) -> String {
         PassthroughReason::Preflight => "CORS preflight requests are always forwarded".to_owned(),
         PassthroughReason::Grpc => "gRPC is never protected".to_owned(),
         PassthroughReason::NotObserved => "shadow mode did not wait for the body".to_owned(),
+        PassthroughReason::NoCaller => format!(
+            "request-hash needs a caller, but the credential in `scope` ({}) is missing, repeated \
+             or split",
+            list(&policy.scope.sources)
+        ),
         // An `Undecided` request has no key either, and none of its possible routes requires one.
         PassthroughReason::NoKey | PassthroughReason::Undecided => {
             let sources = key_sources(policy);

@@ -358,7 +358,7 @@ fn describe_caller_error(error: &CallerError, scope: &ScopeRules) -> String {
             "--caller must include a Bearer token with the JWT claim that identifies the caller"
                 .to_owned()
         }
-        CallerError::AmbiguousCredential => {
+        CallerError::AmbiguousCredential | CallerError::RepeatedCookie => {
             "--caller contains the same credential twice".to_owned()
         }
     }

@@ -12,7 +12,7 @@ pub(super) fn render(summary: &Summary) -> String {
     }
 
     if !summary.unprotected.is_empty() {
-        text += "Not protected, although they had a key:\n";
+        text += "Not protected:\n";
         text += &rows_text(&summary.unprotected);
     }
 

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use bytes::BytesMut;
 use oncegate_core::{
     idempotency::{
-        Admission, Caller, Claim, ClaimRequest, Disposition, Expect, Fields, Fingerprint,
-        IdempotencyKey, Rejection, RequestHead, StoredRecord, SwapResult,
+        Admission, Caller, CancelHeader, Claim, ClaimRequest, Disposition, Expect, Fields,
+        Fingerprint, IdempotencyKey, Rejection, RequestHead, StoredRecord, SwapResult,
         protocol::decide,
         shadow::{self, ShadowDecision},
     },
@@ -205,9 +205,16 @@ impl Observer {
             self.key_and_fingerprint(request.identity.key, body).await?;
 
         // An unidentified caller matters only now that the request is known to have a key.
-        let pending_caller = request.identity.caller.map_err(NoClaim::Rejected)?;
+        let unidentified = |cause| {
+            if CancelHeader::Absent.forwards_unidentified(&self.route.policy, &key, &cause) {
+                NoClaim::NoKey
+            } else {
+                NoClaim::Rejected(cause)
+            }
+        };
+        let pending_caller = request.identity.caller.map_err(unidentified)?;
         let resolved = pending_caller.resolve(&self.route).await;
-        let caller = resolved.map_err(NoClaim::Rejected)?;
+        let caller = resolved.map_err(unidentified)?;
 
         Ok(self.new_claim(&caller, &key, fingerprint))
     }

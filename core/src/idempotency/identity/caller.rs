@@ -200,8 +200,11 @@ pub struct Caller {
 pub enum CallerError {
     /// The request has none of the credentials listed in `scope`, or an unnamed certificate.
     Unknown,
-    /// A credential listed in `scope` is repeated, or is in the query and is too long or not UTF-8.
+    /// A header or query parameter listed in `scope` is repeated, or the parameter is too long or
+    /// not UTF-8.
     AmbiguousCredential,
+    /// A cookie listed in `scope` is repeated, as when a parent domain has set it too.
+    RepeatedCookie,
     /// A cookie listed in `scope` only counts the cookies into which its value was split.
     SplitCookie,
     /// `scope` lists `jwt:CLAIM`, but the request has no verified JWT that contains that claim.

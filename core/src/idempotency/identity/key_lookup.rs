@@ -6,18 +6,19 @@
 //! |---|---|---|
 //! | One field | The request has the field. | The field's value. |
 //! | A combination | The request has all of its fields. | Their values, joined. |
-//! | `request-hash` | Always. | The request's fingerprint. |
+//! | `request-hash` | The request has a caller ([`leaves_hash_absent`]). | The request's fingerprint. |
 //!
 //! An invalid value is an error, and the later sources are not tried. A field that needs another
 //! format than the body has, such as `json:/id` with a form, is skipped. If no key is found and
 //! every field that was looked for in the body was skipped, that is an error too.
 
 use super::{
+    caller::{Caller, VerifiedIdentity},
     fingerprint::Fingerprint,
     key::{IdempotencyKey, KeyError},
 };
 use crate::idempotency::{
-    RequestHead,
+    InvalidRequest, Policy, Rejection, RequestHead,
     message::{ExtractError, FieldSource, Fields, Message},
     policy::{FingerprintRules, KeyRules, KeySource},
 };
@@ -30,6 +31,8 @@ pub enum KeyLookup<'r> {
     Found(IdempotencyKey, &'r KeySource),
     /// No source is present.
     Absent,
+    /// No field is present, and `request-hash` is absent too, because the request has no caller.
+    NoCaller,
     /// The result depends on the body, which was not passed.
     NeedsBody,
 }
@@ -42,11 +45,11 @@ pub enum KeyLookup<'r> {
 /// Fails if that key is invalid or ambiguous, if the body may contain a key but cannot be parsed,
 /// or if `request-hash` cannot normalize the body.
 pub fn find_key<'r>(
-    rules: &'r KeyRules,
-    fingerprint: &FingerprintRules,
+    policy: &'r Policy,
     head: &RequestHead<'_>,
     body: Option<&Fields<'_>>,
 ) -> Result<KeyLookup<'r>, KeyError> {
+    let rules = &policy.key;
     let mut reader = FieldReader {
         rules,
         head,
@@ -57,14 +60,17 @@ pub fn find_key<'r>(
     for source in &rules.sources {
         let lookup = match source {
             KeySource::Field(_) | KeySource::Combined(_) => reader.read_source(source)?,
+            KeySource::RequestHash if has_no_caller(policy, head) => KeyLookup::NoCaller,
             KeySource::RequestHash => match body {
-                Some(body) => KeyLookup::Found(hash_request(fingerprint, head, body)?, source),
+                Some(body) => {
+                    KeyLookup::Found(hash_request(&policy.fingerprint, head, body)?, source)
+                }
                 None => KeyLookup::NeedsBody,
             },
         };
 
         match lookup {
-            KeyLookup::Found(..) | KeyLookup::NeedsBody => return Ok(lookup),
+            KeyLookup::Found(..) | KeyLookup::NoCaller | KeyLookup::NeedsBody => return Ok(lookup),
             KeyLookup::Absent => {}
         }
     }
@@ -75,6 +81,34 @@ pub fn find_key<'r>(
         return Err(KeyError::Unreadable(ExtractError::OtherFormat));
     }
     Ok(KeyLookup::Absent)
+}
+
+/// Returns whether a request whose key would be its hash has no key instead, because its caller
+/// could not be identified for this `cause`.
+///
+/// Such a client has not asked for protection, so it must not be refused for lacking a cookie. For
+/// example, a bank's 3-D Secure page posts to a shop's checkout without the shop's cookie. A
+/// credential that fails verification is still refused.
+pub fn leaves_hash_absent(rules: &KeyRules, cause: &Rejection) -> bool {
+    let has_no_usable_credential = matches!(
+        cause,
+        Rejection::CallerUnknown
+            | Rejection::SplitCookie
+            | Rejection::RequestInvalid(InvalidRequest::RepeatedCookie)
+    );
+    has_no_usable_credential && !rules.required
+}
+
+/// Returns whether the head alone shows that `request-hash` is absent. If `scope` needs more than
+/// the head, the proxy finds that out later, when it identifies the caller.
+fn has_no_caller(policy: &Policy, head: &RequestHead<'_>) -> bool {
+    if policy.scope.needs_verification() {
+        return false;
+    }
+
+    let nothing_verified = VerifiedIdentity::default();
+    Caller::identify(&policy.scope, head.headers, head.query(), &nothing_verified)
+        .is_err_and(|error| leaves_hash_absent(&policy.key, &error.into()))
 }
 
 fn hash_request(

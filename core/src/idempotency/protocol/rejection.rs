@@ -92,6 +92,7 @@ impl From<CallerError> for Rejection {
             CallerError::AmbiguousCredential => {
                 Self::RequestInvalid(InvalidRequest::AmbiguousCredential)
             }
+            CallerError::RepeatedCookie => Self::RequestInvalid(InvalidRequest::RepeatedCookie),
             CallerError::SplitCookie => Self::SplitCookie,
             CallerError::Unverified => Self::CallerUnverified(TokenRejection::MissingClaim),
         }
@@ -134,8 +135,10 @@ pub enum InvalidRequest {
     /// Examples are the key header, a credential header from `scope`, `Host`, a framing header, a
     /// fingerprinted header and one that `when` reads.
     HopByHopAbuse,
-    /// A header or cookie listed in `scope` appears more than once.
+    /// A header or query parameter listed in `scope` appears more than once.
     AmbiguousCredential,
+    /// A cookie listed in `scope` appears more than once.
+    RepeatedCookie,
     /// A method override header selects a method for which a route requires a key.
     MethodOverride,
     /// `application/grpc` on a route that requires a key.

@@ -22,6 +22,7 @@ pub(crate) const RESPONSE_TIMEOUT: &str = "no response within `response_timeout`
 pub(crate) const USED_UP_BY_LOOKUP: &str =
     "the forward-auth lookup may have used up a rate limit, a token or a session";
 pub(crate) const UPLOAD_STALLED: &str = "the client's upload stalled";
+pub(crate) const NO_CALLER: &str = "the credential in `scope` is missing, repeated or split";
 const UNREAD_KEY: &str = "the key is in a header that `key.sources` does not list";
 
 /// Returns `None` if `rejection` says no more than its problem type.
@@ -87,6 +88,7 @@ pub(crate) fn unprotected(
             "no route matches the request, and it has no key"
         }
         PassthroughReason::NoKey => key_missing(&route.policy, &request.headers),
+        PassthroughReason::NoCaller => NO_CALLER,
         PassthroughReason::Undecided => "the request has no key, and `when` cannot be tested",
         PassthroughReason::NotObserved => shadowed(route),
     }

@@ -254,7 +254,7 @@ pub(super) fn invalid_request(reason: InvalidRequest) -> &'static str {
             "Connection must not list an end-to-end header such as Host, Content-Type, credentials \
              or the key, or exceed 256 bytes"
         }
-        InvalidRequest::AmbiguousCredential => {
+        InvalidRequest::AmbiguousCredential | InvalidRequest::RepeatedCookie => {
             "a credential that identifies the caller appears more than once or is not text"
         }
         InvalidRequest::MethodOverride => {

@@ -2,6 +2,7 @@
 
 mod encoded_slash;
 mod fingerprint;
+mod hash_without_caller;
 mod key_reuse;
 mod key_sources;
 mod key_validation;

@@ -265,7 +265,7 @@ pub(super) fn single_cookie<'a>(
         }
 
         if found.is_some() {
-            return Err(CallerError::AmbiguousCredential);
+            return Err(CallerError::RepeatedCookie);
         }
         let value = halves.next().unwrap_or_default();
         found = Some(value);

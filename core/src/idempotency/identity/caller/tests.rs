@@ -600,7 +600,7 @@ fn repeated_source_cookie_is_rejected() {
     ] {
         assert_eq!(
             caller_error(&sources, lines),
-            CallerError::AmbiguousCredential,
+            CallerError::RepeatedCookie,
             "{lines:?}"
         );
     }

@@ -72,6 +72,8 @@ pub enum PassthroughReason {
     Grpc,
     /// The request has no key and the route does not require one.
     NoKey,
+    /// The request has no key, because `request-hash` needs a caller and the request has none.
+    NoCaller,
     /// The request has no key, and a field in `when` cannot be read. Its route is therefore not
     /// known, but none of the possible routes would protect it.
     Undecided,
@@ -125,13 +127,13 @@ fn admit_enforcing(
     }
 
     // The result is acted on at the end, because the next two rules take precedence over it.
-    let lookup = find_key(&policy.key, &policy.fingerprint, head, body);
+    let lookup = find_key(policy, head, body);
 
     // With two `Content-Type` headers the upstream could use either, so the meaning of the body is
     // ambiguous. That matters unless the request is certain to be unprotected.
     if single_header(headers, header::CONTENT_TYPE).is_err() {
-        let may_be_protected = policy.key.required || lookup != Ok(KeyLookup::Absent);
-        if may_be_protected {
+        let has_no_key = matches!(lookup, Ok(KeyLookup::Absent | KeyLookup::NoCaller));
+        if policy.key.required || !has_no_key {
             return reject_as_invalid(InvalidRequest::Http("more than one Content-Type header"));
         }
     }
@@ -148,6 +150,7 @@ fn admit_enforcing(
         Ok(KeyLookup::NeedsBody) => Admission::NeedsBody,
         Ok(KeyLookup::Absent) if policy.key.required => Admission::Reject(Rejection::KeyMissing),
         Ok(KeyLookup::Absent) => Admission::Passthrough(PassthroughReason::NoKey),
+        Ok(KeyLookup::NoCaller) => Admission::Passthrough(PassthroughReason::NoCaller),
         Err(error) => Admission::Reject(Rejection::KeyInvalid(error)),
     }
 }

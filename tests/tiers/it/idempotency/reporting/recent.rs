@@ -239,7 +239,7 @@ fn shadow_line_has_the_refusals_and_what_could_not_be_evaluated() {
         assert_starts_with(
             &proxy,
             "no request was protected.\n\
-             Not protected, although they had a key:\n     3  pay  the route is in shadow mode",
+             Not protected:\n     3  pay  the route is in shadow mode",
         );
         let text = proxy.report(&[]).stdout;
         let expected = format!(" ago\nEnforcing pay would have refused {line}\n");

@@ -404,3 +404,33 @@ fn connection_header_is_ignored_for_unlisted_method() {
     let admission = admit_method(&key_required(), &Method::GET, &lines);
     assert_eq!(admission, OTHER_METHOD);
 }
+
+#[test]
+fn request_hash_is_absent_if_the_head_shows_no_caller() {
+    const NO_CALLER: Admission = Admission::Passthrough(PassthroughReason::NoCaller);
+    let cookie = |value: &'static str| -> Line<'_> { ("cookie", value.as_bytes()) };
+    let api_key: Line<'_> = ("x-api-key", b"a");
+
+    let mut policy = key_optional();
+    policy.key.sources.push(KeySource::RequestHash);
+    policy.scope.sources.push(ScopeSource::Cookie("s".into()));
+
+    for (lines, expected) in [
+        (vec![], NO_CALLER),
+        (vec![JSON, JSON], NO_CALLER),
+        (vec![cookie("s=a; s=b")], NO_CALLER),
+        (vec![cookie("s=chunks-2")], NO_CALLER),
+        (vec![cookie("s=a")], Admission::NeedsBody),
+        (vec![api_key, api_key], Admission::NeedsBody),
+        (vec![KEY], protected()),
+    ] {
+        assert_eq!(admit_post(&policy, &lines), expected, "{lines:?}");
+    }
+
+    let mut required = policy.clone();
+    required.key.required = true;
+    assert_eq!(admit_post(&required, &[]), Admission::NeedsBody);
+
+    policy.scope.sources.push(ScopeSource::ClientCert);
+    assert_eq!(admit_post(&policy, &[]), Admission::NeedsBody);
+}
