@@ -37,6 +37,11 @@ impl FromText for PathTemplate {
                 let with_slash = format!("/{text}");
                 if !text.starts_with('/') && Self::parse(&with_slash).is_ok() {
                     error = error.hint(format!("did you mean `{with_slash}`?"));
+                } else if text.contains('?') {
+                    // A query may hold a secret, so the hint does not quote it.
+                    error = error.hint(
+                        "remove the query, and match it with `when = [\"query:NAME=VALUE\"]`",
+                    );
                 }
                 return Err(error);
             }

@@ -792,3 +792,17 @@ fn openapi_does_not_require_a_key_that_only_some_operations_need() {
         "{output}"
     );
 }
+
+#[test]
+fn query_in_a_path_is_pointed_to_when_and_not_shown() {
+    let (code, error) = Proxy::builder(&Upstream::payments())
+        .route("name = 'checkout'\npath = '/index.php?route=s3cret'")
+        .start_expecting_exit();
+
+    assert_eq!(code, 78);
+    assert!(
+        error.contains(r#"`when = ["query:NAME=VALUE"]`"#),
+        "{error}"
+    );
+    assert!(!error.contains("s3cret"), "{error}");
+}
