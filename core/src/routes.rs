@@ -81,16 +81,25 @@ impl<'t> Routed<'t> {
         }
     }
 
-    fn is_unprotected(&self) -> bool {
+    fn protection(&self) -> Protection {
+        if let Admission::Passthrough(_) = self.admission {
+            return Protection::None;
+        }
+
         match self.route.policy.mode {
-            Mode::Off | Mode::Shadow => true,
-            Mode::Enforce => self.is_passthrough(),
+            Mode::Off => Protection::None,
+            Mode::Shadow => Protection::Shadowed,
+            Mode::Enforce => Protection::Enforced,
         }
     }
+}
 
-    fn is_passthrough(&self) -> bool {
-        matches!(self.admission, Admission::Passthrough(_))
-    }
+/// How much a route does for a request, in ascending order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Protection {
+    None,
+    Shadowed,
+    Enforced,
 }
 
 /// The routes that match the method, host and path of a request.
@@ -206,8 +215,8 @@ impl RouteTable {
     /// first treats it as a separator. It uses the other interpretation in two cases:
     ///
     /// - The request would be unprotected, and the other route requires a key.
-    /// - The request would be neither protected nor shadowed, and the other route is a `[[route]]`
-    ///   that does more than forward it.
+    /// - The other route is a `[[route]]` that does more for the request. Enforcing is more than
+    ///   shadowing, and shadowing is more than forwarding.
     ///
     /// For example, `/orders/a%2Fb` does not match `/orders/{id}` if it is read as `/orders/a/b`,
     /// but the upstream may still give it to that handler.
@@ -217,14 +226,13 @@ impl RouteTable {
         // A protected request keeps its route, whose settings determine its record ID. Otherwise,
         // adding `key.required` to the alternative route could give a retry another record ID than
         // the first attempt had, and the retry would execute again.
-        if routed.is_unprotected()
+        if routed.protection() != Protection::Enforced
             && let Some(other_path) = path::canonical_with_encoded_slashes(head.target)
         {
             let alternative = self.admit_with_path(&other_path, head, body);
-            let is_only_handled_there = routed.is_passthrough()
-                && !alternative.is_passthrough()
+            let does_more = alternative.protection() > routed.protection()
                 && alternative.route.template().is_some();
-            if alternative.route.requires_key(head.method) || is_only_handled_there {
+            if alternative.route.requires_key(head.method) || does_more {
                 return alternative;
             }
         }

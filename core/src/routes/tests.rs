@@ -419,3 +419,33 @@ fn custom_route_matcher_and_tie_order_affect_id_settings() {
         "order is ignored for disjoint routes"
     );
 }
+
+#[test]
+fn encoded_slash_goes_to_the_route_that_does_more() {
+    let mut headers = HeaderMap::new();
+    headers.insert("idempotency-key", HeaderValue::from_static("k1"));
+    let head = RequestHead {
+        method: &Method::POST,
+        authority: "a",
+        target: "/orders/2024%2f113",
+        headers: &headers,
+    };
+
+    for (order_mode, catch_all_mode, expected) in [
+        (Mode::Enforce, Mode::Enforce, "rest"),
+        (Mode::Enforce, Mode::Shadow, "order"),
+        (Mode::Enforce, Mode::Off, "order"),
+        (Mode::Shadow, Mode::Shadow, "rest"),
+        (Mode::Shadow, Mode::Off, "order"),
+        (Mode::Off, Mode::Shadow, "rest"),
+    ] {
+        let mut order = route("order", "/orders/{id}", POST);
+        order.policy.mode = order_mode;
+        let mut rest = route("rest", "/{*rest}", POST);
+        rest.policy.mode = catch_all_mode;
+        let table = table(vec![order, rest]);
+
+        let name = &*table.admit(&head, None).route.name.0;
+        assert_eq!(name, expected, "{order_mode:?} {catch_all_mode:?}");
+    }
+}

@@ -37,12 +37,21 @@ fn settings_and_requests() -> [(&'static str, Req); 5] {
 fn optional_key_from_any_source_is_enforced() {
     for (settings, request) in settings_and_requests() {
         let upstream = Upstream::payments();
-        let proxy = with_catch_all(&upstream, settings, "off").start();
+        let shadowing_defaults = Proxy::builder(&upstream)
+            .defaults("mode = 'shadow'")
+            .route(&format!("{REFUNDS}\nmode = 'enforce'\n{settings}"));
 
-        proxy.send(&request).assert_executed(201);
-        proxy.send(&request).assert_replayed(201);
+        for builder in [
+            with_catch_all(&upstream, settings, "off"),
+            with_catch_all(&upstream, settings, "shadow"),
+            shadowing_defaults,
+        ] {
+            let proxy = builder.start();
+            proxy.send(&request).assert_executed(201);
+            proxy.send(&request).assert_replayed(201);
+        }
 
-        assert_eq!(upstream.executions_total(), 1, "{settings}");
+        assert_eq!(upstream.executions_total(), 3, "{settings}");
     }
 }
 
@@ -61,11 +70,11 @@ fn optional_key_from_any_source_is_shadowed() {
 }
 
 #[test]
-fn request_that_has_no_key_or_is_already_shadowed_is_forwarded() {
+fn request_without_a_key_is_forwarded() {
     for (settings, catch_all_mode, request) in [
         ("", "off", refund()),
         ("key.sources = ['json:/id']", "off", refund()),
-        ("", "shadow", refund().key("k1")),
+        ("key.sources = ['json:/id']", "shadow", refund().key("k1")),
     ] {
         let upstream = Upstream::payments();
         let proxy = with_catch_all(&upstream, settings, catch_all_mode).start();
