@@ -233,5 +233,8 @@ fn is_probable_double_execution(pair: &str) -> bool {
 
     let is_success = |status: &str| status.starts_with('2') || matches!(status, "302" | "303");
     let original_may_have_run = is_success(original) || matches!(original, "running" | "unknown");
-    original_may_have_run && is_success(duplicate)
+
+    // An original keeps a 307 or 308 only if its route stores that status.
+    let is_stored_redirect = matches!(original, "307" | "308") && duplicate == original;
+    is_stored_redirect || (original_may_have_run && is_success(duplicate))
 }

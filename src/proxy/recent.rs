@@ -39,11 +39,15 @@ pub(super) fn is_counted(admission: &Admission, settings: &Settings, headers: &H
     }
 }
 
-/// Returns whether an answer is the redirect with which an application usually confirms a form. One
-/// that has released its key or left the outcome unknown is not.
+/// Returns whether an answer is a redirect with which an application confirms a form. One that has
+/// released its key or left the outcome unknown is not. A 307 or 308 usually precedes the
+/// operation, so it counts only on a route that stores it.
 pub(super) fn is_form_redirect(status: Option<u16>, outcome: Option<&str>) -> bool {
-    matches!(status, Some(302 | 303))
-        && matches!(outcome, Some("executed" | "replayed" | "unprotected"))
+    matches!(
+        (status, outcome),
+        (Some(302 | 303 | 307 | 308), Some("executed" | "replayed"))
+            | (Some(302 | 303), Some("unprotected"))
+    )
 }
 
 /// Returns whether a request repeated an earlier one, and was kept from the API for that reason.

@@ -84,9 +84,13 @@ impl ObservedResponse {
         let mark = response.headers().get(STATUS_HEADER);
         let mark = mark.and_then(|value| value.to_str().ok());
 
-        // A form is answered with 302 or 303 after it has run. Other redirects precede that.
+        // A form is answered with 302 or 303 after it has run. Other redirects precede that, except
+        // for a 307 or 308 that the route stores.
+        let is_stored = matches!(mark, Some("executed" | "replayed"));
+        let is_success =
+            matches!(status, 200..=299 | 302 | 303) || (is_stored && matches!(status, 307 | 308));
         let success = match mark {
-            _ if !matches!(status, 200..=299 | 302 | 303) => None,
+            _ if !is_success => None,
             Some("released" | "unknown") => None,
             Some("executed") => Some(Success::Executed),
             Some("replayed") => Some(Success::Replayed),
@@ -362,6 +366,8 @@ mod tests {
             (200, "unknown", None),
             (302, "released", None),
             (301, "executed", None),
+            (307, "executed", Some(Success::Executed)),
+            (307, "unprotected", None),
             (500, "replayed", None),
         ] {
             assert_eq!(answer(status, mark).success, expected, "{status} {mark}");

@@ -154,23 +154,46 @@ fn form_redirects_count_like_a_2xx() {
     assert_eq!(upstream.executions_total(), 20);
 }
 
+fn confirming_with(status: u16) -> Upstream {
+    Upstream::start(Script::on_request(move |exchange| {
+        exchange.execute();
+        exchange.respond(status, &[("Location", "/thanks")], b"");
+    }))
+}
+
+#[test]
+fn redirect_with_307_or_308_counts_only_if_the_route_stores_it() {
+    for status in [307, 308] {
+        let upstream = confirming_with(status);
+
+        let storing = builder(&upstream, &format!("outcome.store = [{status}]")).start();
+        pay(&storing, 0..2, status);
+        wait_for_recent(&storing, "pay", &[&format!("2 {status} executed")]);
+        assert_starts_with(&storing, "2 of 2 protected requests got a form redirect");
+
+        let releasing = builder(&upstream, "").start();
+        pay(&releasing, 0..2, status);
+        wait_for_recent(&releasing, "pay", &[&format!("2 {status} released")]);
+        assert_starts_with(&releasing, "0 of 2 protected requests");
+
+        assert_eq!(upstream.executions_total(), 4);
+    }
+}
+
 #[test]
 fn repeated_form_in_shadow_mode_probably_executed_twice() {
-    let upstream = Upstream::start(Script::on_request(|exchange| {
-        exchange.execute();
-        exchange.respond(302, &[("Location", "/thanks")], b"");
-    }));
-    let proxy = builder(&upstream, "mode = 'shadow'").start();
+    for (status, setting) in [(302, ""), (307, "outcome.store = [307]")] {
+        let upstream = confirming_with(status);
+        let proxy = builder(&upstream, &format!("mode = 'shadow'\n{setting}")).start();
 
-    send_and_count(&proxy, &payment(0));
-    send_and_count(&proxy, &payment(0));
+        send_and_count(&proxy, &payment(0));
+        send_and_count(&proxy, &payment(0));
 
-    let text = proxy.report(&[]).stdout;
-    assert!(
-        text.contains("302 -> 302   probably executed twice"),
-        "{text}"
-    );
-    assert_eq!(upstream.executions_total(), 2);
+        let text = proxy.report(&[]).stdout;
+        let row = format!("{status} -> {status}   probably executed twice\n");
+        assert!(text.contains(&row), "{text}");
+        assert_eq!(upstream.executions_total(), 2);
+    }
 }
 
 #[test]
