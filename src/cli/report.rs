@@ -205,6 +205,9 @@ fn duplicates_text(stats: &ShadowStats) -> String {
         text += &format!("  {count:>10}  {pair}");
         if is_probable_double_execution(pair) {
             text += "   probably executed twice";
+            if stats.repeated_hashes > 0 {
+                text += ", or two intended orders";
+            }
         }
         text.push('\n');
     }

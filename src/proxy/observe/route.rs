@@ -120,6 +120,11 @@ impl RouteObservations {
         );
     }
 
+    /// Counts a request on a shadow route whose `request-hash` equals that of an earlier one.
+    pub(crate) fn record_repeated_hash(&self) {
+        self.state.lock().shadow.repeated_hashes += 1;
+    }
+
     /// Counts and logs a request that shadow mode could not evaluate.
     pub(crate) fn record_not_observed(&self, route: &Route, reason: &str) {
         self.state.lock().shadow.not_observed += 1;
@@ -192,8 +197,13 @@ impl State {
                 "{} repeated an earlier one and reached the API",
                 requests(self.shadow.accepted_repeats)
             );
-            let remedy = "check the API for duplicates, and set mode = 'enforce' \
-                 (docs/guides/shadow-rollout.md)";
+            let remedy = if self.shadow.repeated_hashes > 0 {
+                "identical requests may also be two intended orders, of which enforcing would make \
+                 one; check the API first (docs/guides/html-forms.md)"
+            } else {
+                "check the API for duplicates, and set mode = 'enforce' \
+                 (docs/guides/shadow-rollout.md)"
+            };
             report
                 .problems
                 .push(Finding::new("shadow-duplicates", message).remedy(remedy));

@@ -65,7 +65,11 @@ impl Observer {
             Ok(pending) => self.build_claim(pending).await,
             Err(rejection) => Err(NoClaim::Rejected(rejection)),
         };
-        let BuiltClaim { claim, observed } = match built {
+        let BuiltClaim {
+            claim,
+            observed,
+            is_request_hash,
+        } = match built {
             Ok(built) => built,
             Err(no_claim) => {
                 self.record_unclaimed(no_claim, forwarded).await;
@@ -93,7 +97,12 @@ impl Observer {
                 self.store_outcome(&claim, forwarded.disposition).await;
                 ShadowDecision::Execute
             }
-            ClaimResult::Repeated(prediction) => prediction,
+            ClaimResult::Repeated(prediction) => {
+                if is_request_hash {
+                    observations.record_repeated_hash();
+                }
+                prediction
+            }
         };
 
         if prediction == ShadowDecision::Execute {
@@ -308,13 +317,18 @@ impl Observer {
             self.proxy
                 .observations
                 .prepare(&self.route, key, &claim, caller.is_verified());
-        BuiltClaim { claim, observed }
+        BuiltClaim {
+            claim,
+            observed,
+            is_request_hash: key.is_request_hash(),
+        }
     }
 }
 
 struct BuiltClaim {
     claim: Claim,
     observed: ObservedRequest,
+    is_request_hash: bool,
 }
 
 /// Why no shadow claim is attempted.

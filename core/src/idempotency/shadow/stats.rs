@@ -44,6 +44,8 @@ pub struct ShadowStats {
     /// Counts of duplicates that reached the upstream. Each map key is the first request's outcome
     /// followed by the duplicate's status, such as `201 -> 201`.
     pub duplicates: BTreeMap<String, u64>,
+    /// Repeats whose key was a `request-hash`. Each may also be a second, intended operation.
+    pub repeated_hashes: u64,
     /// Repeats that reached the upstream, except for those that it denied both times. The report
     /// lists a problem if there are any. It has no JSON member for this count.
     #[serde(skip)]

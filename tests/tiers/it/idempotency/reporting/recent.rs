@@ -197,6 +197,30 @@ fn repeated_form_in_shadow_mode_probably_executed_twice() {
 }
 
 #[test]
+fn repeated_hash_in_shadow_mode_may_be_two_intended_orders() {
+    let settings = "mode = 'shadow'\nkey.window = '1h'\n\
+                    key.sources = ['header:Idempotency-Key', 'request-hash']";
+
+    for (request, is_hash) in [(Req::post("/pay").auth("a"), true), (payment(0), false)] {
+        let upstream = confirming_with(302);
+        let proxy = builder(&upstream, settings).start();
+
+        send_and_count(&proxy, &request);
+        send_and_count(&proxy, &request);
+
+        let text = proxy.report(&[]).stdout;
+        for caveat in [
+            "twice, or two intended orders",
+            "may also be two intended orders",
+        ] {
+            assert_eq!(text.contains(caveat), is_hash, "{text}");
+        }
+        assert_eq!(text.contains("set mode = 'enforce'"), !is_hash, "{text}");
+        assert_eq!(upstream.executions_total(), 2);
+    }
+}
+
+#[test]
 fn risky_defaults_are_listed_unless_a_catch_all_takes_all_their_requests() {
     let upstream = Upstream::payments();
 
