@@ -19,14 +19,25 @@ FROM rust:1.95-bookworm AS build
 WORKDIR /build
 # Limits parallel compilation on a shared machine: --build-arg CARGO_BUILD_JOBS=1
 ARG CARGO_BUILD_JOBS
-# Reported in the oncegate_build_info metric: --build-arg ONCEGATE_COMMIT="$(git rev-parse HEAD)"
-ARG ONCEGATE_COMMIT=unknown
 
 COPY Cargo.toml Cargo.lock ./
 COPY .cargo/config.toml .cargo/
+COPY core/Cargo.toml core/
 # Not compiled, but Cargo loads every member of the workspace.
 COPY tests/shared/support/Cargo.toml tests/shared/support/Cargo.toml
 COPY tests/tiers/model/Cargo.toml tests/tiers/model/Cargo.toml
+# Compiles the dependencies in a layer that does not depend on the sources. A cache mount would need BuildKit.
+# Without `cargo clean`, Cargo would keep the placeholders instead of compiling sources that are older than they are.
+RUN mkdir src core/src \
+    && echo '//! A placeholder.' > core/src/lib.rs \
+    && echo '//! A placeholder.' > src/lib.rs \
+    && printf '//! A placeholder.\nfn main() {}\n' > src/main.rs \
+    && cargo build --release --locked --features otlp \
+    && cargo clean --release --locked --package oncegate --package oncegate-core
+
+# Reported in the oncegate_build_info metric: --build-arg ONCEGATE_COMMIT="$(git rev-parse HEAD)"
+# A new value repeats every later step, so it is declared after the dependencies.
+ARG ONCEGATE_COMMIT=unknown
 COPY core core
 COPY src src
 COPY docker/layout docker/layout

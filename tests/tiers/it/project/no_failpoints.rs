@@ -98,7 +98,8 @@ fn release_builds_do_not_enable_failpoints() {
         read_repo_file("Dockerfile")
             .matches("cargo build --release --locked --features otlp ")
             .count(),
-        1
+        2,
+        "one build of the dependencies, and one of oncegate"
     );
 
     let release = read_repo_file("docker/release");
