@@ -69,17 +69,21 @@ jobs:
           path: tests/fuzz/artifacts
 
   mutants:
+    strategy:
+      fail-fast: false
+      matrix:
+        shard: [0, 1, 2, 3]
     runs-on: ubuntu-24.04
     timeout-minutes: 110
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
       - run: rustup update stable
       - run: cargo install cargo-mutants --version 27.1.0 --locked
-      - run: tests/mutants/run
+      - run: tests/mutants/run --shard ${{ matrix.shard }}/${{ strategy.job-total }}
       - uses: actions/upload-artifact@bbbca2ddaa5d8feaa63e36b76fdaad77386f024f # v7.0.0
         if: failure()
         with:
-          name: mutants
+          name: mutants-${{ matrix.shard }}
           path: target/mutants/mutants.out
 
   # An advisory can appear without any change to this repository.
