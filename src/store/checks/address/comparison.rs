@@ -1,5 +1,12 @@
 //! Finds the primaries that new connections to `store.url` reach, and tests whether they share
 //! their writes.
+//!
+//! 1. Open up to [`SAMPLE_SIZE`] connections in turn to each host, and to each of its DNS
+//!    addresses. Standbys and unreachable servers do not count.
+//! 2. If that reaches several primaries, write a test value to each. A store that is marked as
+//!    moved does not count.
+//! 3. If one server lacks a value after [`SETTLE_TIME`], and two still accept writes, they are two
+//!    stores.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,7 +25,7 @@ use tokio::{
 use crate::store::checks::identity::{Identity, random_id};
 
 /// How many connections try each [`Target`]. An even balancer hides a second server once in 2,048
-/// samples.
+/// samples. One that prefers a server by nine to one does so in 28% of them.
 const SAMPLE_SIZE: u32 = 12;
 
 /// How long a test value may take to reach the other server, or a failover to stop the old primary.
