@@ -24,8 +24,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Route, RouteTable};
-use crate::idempotency::HashKey;
+use super::{Matcher, Route, RouteTable};
+use crate::idempotency::{
+    HashKey, Policy,
+    policy::{CallerHeaders, FingerprintRules, ForwardAuth, KeyRules, ReplayRules, ScopeRules},
+};
 
 /// Maps the name of a setting to its values, in the configuration syntax.
 type Values = BTreeMap<String, Vec<String>>;
@@ -70,44 +73,115 @@ fn compare(place: &str, old: &Values, new: &Values) -> Vec<String> {
 }
 
 /// Returns the settings from which `route` derives record IDs.
+///
+/// The patterns name every field, so that a new one does not compile until somebody has decided
+/// whether it can change an ID. If it can, see "Changing a format" in `docs/upgrading.md`.
 fn rules_of(route: &Route) -> Values {
-    let key = &route.policy.key;
-    let scope = &route.policy.scope;
+    let Policy {
+        key,
+        scope,
+        fingerprint,
+        // These two determine the kind of route, and its matcher.
+        mode: _,
+        methods: _,
+        in_flight: _,
+        lease: _,
+        retention: _,
+        unknown: _,
+        stamp: _,
+        reference: _,
+        keep_path: _,
+        outcome: _,
+        release_if: _,
+        unknown_if: _,
+        mismatch_status: _,
+        conflict_status: _,
+        max_request_body: _,
+        max_response_body: _,
+        replay:
+            ReplayRules {
+                drop_headers: _,
+                keep_headers: _,
+                authorize: _,
+            },
+        response_timeout: _,
+        max_executions: _,
+        store_down: _,
+        store_may_evict: _,
+    } = &route.policy;
+    let KeyRules {
+        sources,
+        per_path,
+        window: _,
+        required: _,
+        forward: _,
+        max_length: _,
+        pattern: _,
+    } = key;
 
     let mut rules = Values::new();
-    set(&mut rules, "scope", sorted(&scope.sources));
-    set(&mut rules, "key.sources", &key.sources);
-    set(&mut rules, "key.per_path", [key.per_path]);
-    set(&mut rules, "key.uniqueness", [scope.uniqueness]);
+    set(&mut rules, "key.sources", sources);
+    set(&mut rules, "key.per_path", [per_path]);
+    add_scope(&mut rules, scope);
 
     // `ignore_case` affects the ID only with `key.per_path`, where it folds the case of the path.
-    if key.per_path && route.matcher.ignore_case {
+    if *per_path && route.matcher.ignore_case {
         set(&mut rules, "ignore_case", [true]);
-    }
-
-    if let Some(auth) = &scope.forward_auth {
-        set(&mut rules, "forward_auth.request", [&auth.request]);
-        set(&mut rules, "forward_auth.identity", [&auth.identity]);
-        set(&mut rules, "forward_auth.headers", sorted(&auth.headers));
     }
 
     // Only `request-hash` derives the ID from the fingerprint. With other key sources, a different
     // fingerprint causes a 422, not a second execution.
     if key.has_request_hash() {
-        let fingerprint = &route.policy.fingerprint;
-        set(&mut rules, "fingerprint.body", [fingerprint.body]);
-        set(
-            &mut rules,
-            "fingerprint.ignore",
-            sorted(&fingerprint.ignore),
-        );
-        set(
-            &mut rules,
-            "fingerprint.headers",
-            sorted(&fingerprint.headers),
-        );
+        add_fingerprint(&mut rules, fingerprint);
     }
     rules
+}
+
+fn add_scope(rules: &mut Values, scope: &ScopeRules) {
+    let ScopeRules {
+        sources,
+        uniqueness,
+        forward_auth,
+        // This decides whether a request without credentials is accepted, and not which ID it gets.
+        anonymous: _,
+        // These go into the caller tag.
+        caller_headers:
+            CallerHeaders {
+                include: _,
+                exclude: _,
+                compares_cookies: _,
+            },
+    } = scope;
+
+    set(rules, "scope", sorted(sources));
+    set(rules, "key.uniqueness", [uniqueness]);
+
+    if let Some(ForwardAuth {
+        request,
+        identity,
+        headers,
+        cache_ttl: _,
+    }) = forward_auth
+    {
+        set(rules, "forward_auth.request", [request]);
+        set(rules, "forward_auth.identity", [identity]);
+        set(rules, "forward_auth.headers", sorted(headers));
+    }
+}
+
+fn add_fingerprint(rules: &mut Values, fingerprint: &FingerprintRules) {
+    let FingerprintRules {
+        body,
+        ignore,
+        headers,
+        // A route with `request-hash` has neither of these.
+        detects_json: _,
+        echo: _,
+    } = fingerprint;
+
+    set(rules, "fingerprint.body", [body]);
+    set(rules, "fingerprint.ignore", sorted(ignore));
+    set(rules, "fingerprint.headers", sorted(headers));
 }
 
 /// The name under which a matcher lists the routes that take some of its requests and have other
@@ -116,13 +190,18 @@ const OVERLAPPING_ROUTES: &str = "overlapping routes";
 
 /// Returns the settings that determine which requests `route` receives.
 fn matcher_of(route: &Route, table: &RouteTable) -> Values {
-    let matcher = &route.matcher;
+    let Matcher {
+        path,
+        host,
+        ignore_case,
+        when,
+    } = &route.matcher;
 
     let mut values = Values::new();
-    set(&mut values, "path", [matcher.path.as_str()]);
-    set(&mut values, "host", &matcher.host);
+    set(&mut values, "path", [path.as_str()]);
+    set(&mut values, "host", host);
     set(&mut values, "methods", sorted(&route.policy.methods));
-    set(&mut values, "ignore_case", [matcher.ignore_case]);
+    set(&mut values, "ignore_case", [ignore_case]);
     set(
         &mut values,
         OVERLAPPING_ROUTES,
@@ -131,7 +210,7 @@ fn matcher_of(route: &Route, table: &RouteTable) -> Values {
 
     // An empty `when` is omitted, so that the matcher equals one that was stored without `when`.
     if route.is_conditional() {
-        set(&mut values, "when", sorted(&matcher.when));
+        set(&mut values, "when", sorted(when));
     }
     values
 }

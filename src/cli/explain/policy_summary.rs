@@ -1,136 +1,101 @@
 //! Describes the settings of a route for `oncegate explain`, whatever the request.
+//!
+//! The patterns name every field, so that a new one does not compile until somebody has decided
+//! whether to show it.
 
 use oncegate_core::idempotency::{
     Policy,
-    policy::{InFlight, KeySource, ScopeRules, Uniqueness, probe_plan::ProbePlan},
+    policy::{
+        CallerHeaders, FingerprintRules, ForwardAuth, InFlight, KeyRules, KeySource, ReplayRules,
+        ScopeRules, Uniqueness,
+        probe_plan::{ProbePlan, Search},
+    },
     protocol::cancel,
 };
 
 use crate::config::{format_duration, format_size};
 
 pub(super) fn lines(policy: &Policy) -> Vec<String> {
-    let mode = policy.mode.as_str();
-    let methods = list(&policy.methods);
-    let mut lines = vec![format!("mode {mode}, methods {methods}"), key_line(policy)];
+    let Policy {
+        mode,
+        methods,
+        key,
+        scope,
+        fingerprint,
+        in_flight,
+        lease,
+        retention,
+        unknown,
+        reference,
+        conflict_status,
+        max_request_body,
+        max_response_body,
+        replay,
+        max_executions,
+        store_down,
+        stamp: _,
+        keep_path: _,
+        outcome: _,
+        release_if: _,
+        unknown_if: _,
+        mismatch_status: _,
+        response_timeout: _,
+        store_may_evict: _,
+    } = policy;
+    let KeyRules {
+        sources,
+        required,
+        max_length,
+        forward,
+        window: _,
+        per_path: _,
+        pattern: _,
+    } = key;
 
-    lines.extend(caller_lines(&policy.scope));
-    lines.push(retry_line(policy));
-    if let Some(plan) = policy.probe() {
-        lines.push(probe_request_line(plan));
-        lines.push(probe_verdict_line(plan));
-    }
-    lines.extend(limit_lines(policy));
-    lines.extend(optional_feature_lines(policy));
-    lines
-}
+    let sources = alternatives(sources);
+    let requirement = if *required { "required" } else { "optional" };
+    let mut lines = vec![
+        format!("mode {}, methods {}", mode.as_str(), list(methods)),
+        format!("key {sources} {requirement}, at most {max_length} bytes"),
+    ];
+    lines.extend(caller_lines(scope));
 
-fn key_line(policy: &Policy) -> String {
-    let sources = key_sources(policy);
-    let requirement = if policy.key.required {
-        "required"
-    } else {
-        "optional"
-    };
-    let max_length = policy.key.max_length;
-    format!("key {sources} {requirement}, at most {max_length} bytes")
-}
-
-fn caller_lines(rules: &ScopeRules) -> Vec<String> {
-    let scope = list_or(&rules.sources, "[]");
-    let anonymous = rules.anonymous.as_ref();
-    let mut lines = vec![format!("scope {scope}, anonymous {anonymous}")];
-
-    if let Some(auth) = &rules.forward_auth {
-        lines.push(format!(
-            "forward_auth {}, identity {}, cache_ttl {}",
-            auth.request,
-            auth.identity,
-            format_duration(auth.cache_ttl)
-        ));
-    }
-    if rules.uniqueness == Uniqueness::Global {
-        lines.push("key.uniqueness global: the record ID does not depend on the caller".to_owned());
-    }
-    lines
-}
-
-/// Describes what a request gets if there is no outcome to replay, or no store to ask.
-fn retry_line(policy: &Policy) -> String {
-    let in_flight = match policy.in_flight {
+    let in_flight = match *in_flight {
         InFlight::Reject => "reject".to_owned(),
         InFlight::Wait { timeout } => format!("wait {}", format_duration(timeout)),
     };
-    let unknown = policy.unknown.as_ref();
-    let store_down = policy.store_down.as_ref();
-    format!(
-        "in_flight {in_flight}, unknown {unknown}, store_down {store_down}, conflict_status {}",
-        policy.conflict_status.as_u16()
-    )
-}
-
-fn probe_request_line(plan: &ProbePlan) -> String {
-    let service = match &plan.upstream {
-        Some(url) => format!(" at {url}"),
-        None => String::new(),
-    };
-    let executed = list_or(&plan.executed, "none");
-    format!("probe GET {}{service}, executed {executed}", plan.path.0)
-}
-
-/// Describes when the probe concludes "not executed". `settle` is how long an outcome must have
-/// been unknown before that conclusion lets a retry execute. Without it, the probe can only confirm
-/// an execution.
-fn probe_verdict_line(plan: &ProbePlan) -> String {
-    let rule = match &plan.search {
-        Some(search) => {
-            let conditions: Vec<String> = search
-                .conditions
-                .iter()
-                .map(|condition| format!("{} = {}", condition.pointer.as_str(), condition.value))
-                .collect();
-            format!("match {}", conditions.join(" and "))
-        }
-        None => format!("not_executed {}", list_or(&plan.not_executed, "none")),
-    };
-
-    match plan.settle {
-        Some(settle) => format!("{rule}, settle {}", format_duration(settle)),
-        None => format!("{rule}, settle not set, so the probe only confirms"),
+    lines.push(format!(
+        "in_flight {in_flight}, unknown {}, store_down {}, conflict_status {}",
+        unknown.as_ref(),
+        store_down.as_ref(),
+        conflict_status.as_u16()
+    ));
+    if let Some(plan) = policy.probe() {
+        lines.extend(probe_lines(plan));
     }
-}
 
-fn limit_lines(policy: &Policy) -> [String; 2] {
-    let lease = format_duration(policy.lease);
-    let retention = format_duration(policy.retention);
-    let max_request = format_size(policy.max_request_body);
-    let max_response = format_size(policy.max_response_body);
-
-    [
+    let lease = format_duration(*lease);
+    let retention = format_duration(*retention);
+    let max_request = format_size(*max_request_body);
+    let max_response = format_size(*max_response_body);
+    lines.extend([
         format!("lease {lease}, retention {retention}"),
         format!("max_request_body {max_request}, max_response_body {max_response}"),
-    ]
-}
+    ]);
 
-/// Describes the features that are shown only if the route uses them.
-fn optional_feature_lines(policy: &Policy) -> Vec<String> {
-    let mut lines = Vec::new();
-    if let Some(authorize) = &policy.replay.authorize {
-        lines.push(format!("replay.authorize {authorize}"));
+    // The remaining features are shown only if the route uses them.
+    lines.extend(replay_lines(replay, fingerprint));
+    if !reference.is_empty() {
+        lines.push(format!("reference {}", list(reference)));
     }
-    if let Some(echo) = &policy.fingerprint.echo {
-        lines.push(format!("replay.echo json:{}", echo.as_str()));
-    }
-    if !policy.reference.is_empty() {
-        lines.push(format!("reference {}", list(&policy.reference)));
-    }
-    if !policy.key.forward {
+    if !forward {
         let line =
             "key.forward false: in enforce mode, the upstream does not receive the key header";
         lines.push(line.to_owned());
     }
     // Zero means that there is no limit.
-    if policy.max_executions > 0 {
-        lines.push(format!("max_executions {}", policy.max_executions));
+    if *max_executions > 0 {
+        lines.push(format!("max_executions {max_executions}"));
     }
     if cancel::check_route(policy).is_ok() {
         lines.push("a verified caller can send Idempotency-Cancel".to_owned());
@@ -138,9 +103,123 @@ fn optional_feature_lines(policy: &Policy) -> Vec<String> {
     lines
 }
 
+fn caller_lines(rules: &ScopeRules) -> Vec<String> {
+    let ScopeRules {
+        sources,
+        anonymous,
+        uniqueness,
+        forward_auth,
+        caller_headers:
+            CallerHeaders {
+                include: _,
+                exclude: _,
+                compares_cookies: _,
+            },
+    } = rules;
+
+    let scope = list_or(sources, "[]");
+    let anonymous = anonymous.as_ref();
+    let mut lines = vec![format!("scope {scope}, anonymous {anonymous}")];
+
+    if let Some(ForwardAuth {
+        request,
+        identity,
+        cache_ttl,
+        headers: _,
+    }) = forward_auth
+    {
+        let cache_ttl = format_duration(*cache_ttl);
+        lines.push(format!(
+            "forward_auth {request}, identity {identity}, cache_ttl {cache_ttl}"
+        ));
+    }
+    if *uniqueness == Uniqueness::Global {
+        lines.push("key.uniqueness global: the record ID does not depend on the caller".to_owned());
+    }
+    lines
+}
+
+/// Describes the probe's request, and when it concludes "not executed".
+fn probe_lines(plan: &ProbePlan) -> [String; 2] {
+    let ProbePlan {
+        upstream,
+        path,
+        executed,
+        not_executed,
+        search,
+        settle,
+        status: _,
+        verify: _,
+    } = plan;
+
+    let service = match upstream {
+        Some(url) => format!(" at {url}"),
+        None => String::new(),
+    };
+    let executed = list_or(executed, "none");
+
+    let rule = match search {
+        Some(search) => search_rule(search),
+        None => format!("not_executed {}", list_or(not_executed, "none")),
+    };
+    let settle = match settle {
+        Some(settle) => format_duration(*settle),
+        None => "not set, so the probe only confirms".to_owned(),
+    };
+
+    [
+        format!("probe GET {}{service}, executed {executed}", path.0),
+        format!("{rule}, settle {settle}"),
+    ]
+}
+
+fn search_rule(search: &Search) -> String {
+    let Search {
+        conditions,
+        results: _,
+        timestamp: _,
+        total: _,
+        fetch: _,
+    } = search;
+
+    let conditions: Vec<String> = conditions
+        .iter()
+        .map(|condition| format!("{} = {}", condition.pointer.as_str(), condition.value))
+        .collect();
+    format!("match {}", conditions.join(" and "))
+}
+
+fn replay_lines(replay: &ReplayRules, fingerprint: &FingerprintRules) -> Vec<String> {
+    let ReplayRules {
+        authorize,
+        drop_headers: _,
+        keep_headers: _,
+    } = replay;
+    let FingerprintRules {
+        echo,
+        body: _,
+        ignore: _,
+        headers: _,
+        detects_json: _,
+    } = fingerprint;
+
+    let mut lines = Vec::new();
+    if let Some(authorize) = authorize {
+        lines.push(format!("replay.authorize {authorize}"));
+    }
+    if let Some(echo) = echo {
+        lines.push(format!("replay.echo json:{}", echo.as_str()));
+    }
+    lines
+}
+
 /// Names the sources of the route's key, such as `idempotency-key or query:key`.
 pub(super) fn key_sources(policy: &Policy) -> String {
-    let names: Vec<String> = policy.key.sources.iter().map(key_source).collect();
+    alternatives(&policy.key.sources)
+}
+
+fn alternatives(sources: &[KeySource]) -> String {
+    let names: Vec<String> = sources.iter().map(key_source).collect();
     names.join(" or ")
 }
 
