@@ -73,6 +73,7 @@ pub(super) fn identity(certificate: &CertificateDer<'_>) -> ClientCertificate {
     read_names(certificate).unwrap_or(ClientCertificate::Unnamed)
 }
 
+/// Frozen: see `docs/upgrading.md`.
 fn read_names(certificate: &CertificateDer<'_>) -> Option<ClientCertificate> {
     let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
     let issuer = relative_names(certificate.issuer())?;
@@ -110,7 +111,7 @@ fn read_names(certificate: &CertificateDer<'_>) -> Option<ClientCertificate> {
 
 /// Returns a hash of each relative distinguished name (RFC 5280 §4.1.2.4), or `None` if one is
 /// malformed. This reads the DER, because `x509-parser` silently drops a malformed attribute and
-/// those after it, which would make different names equal.
+/// those after it, which would make different names equal. Frozen: see `docs/upgrading.md`.
 fn relative_names(name: &X509Name<'_>) -> Option<Vec<[u8; 32]>> {
     let mut hashes = Vec::new();
     for relative_name in children(name.as_raw())? {
@@ -147,23 +148,30 @@ fn children(der: &[u8]) -> Option<Vec<&[u8]>> {
     Some(children)
 }
 
+/// The string types besides UTF-8, with the bytes of one character. In practice, a `TeletexString`
+/// is Latin-1. Frozen: see `docs/upgrading.md`.
+const FIXED_WIDTH_STRINGS: [(Tag, usize); 7] = [
+    (Tag::PrintableString, 1),
+    (Tag::Ia5String, 1),
+    (Tag::NumericString, 1),
+    (Tag::VisibleString, 1),
+    (Tag::TeletexString, 1),
+    (Tag::BmpString, 2),
+    (Tag::UniversalString, 4),
+];
+
 /// Decodes a DER element to Unicode. Returns `None` unless it is a valid string.
 fn decode_string(der: &[u8]) -> Option<String> {
     let (_, element) = Any::from_der(der).ok()?;
 
     // The first byte includes the class, so only universal, primitive types match.
-    let bytes_per_character = match Tag(u32::from(*der.first()?)) {
-        Tag::Utf8String => return String::from_utf8(element.data.to_vec()).ok(),
-        // In practice, a `TeletexString` is Latin-1.
-        Tag::PrintableString
-        | Tag::Ia5String
-        | Tag::NumericString
-        | Tag::VisibleString
-        | Tag::TeletexString => 1,
-        Tag::BmpString => 2,
-        Tag::UniversalString => 4,
-        _ => return None,
-    };
+    let tag = Tag(u32::from(*der.first()?));
+    if tag == Tag::Utf8String {
+        return String::from_utf8(element.data.to_vec()).ok();
+    }
+    let (_, bytes_per_character) = FIXED_WIDTH_STRINGS
+        .into_iter()
+        .find(|(listed, _)| *listed == tag)?;
 
     let characters = element.data.chunks_exact(bytes_per_character);
     if !characters.remainder().is_empty() {
@@ -179,6 +187,7 @@ fn decode_string(der: &[u8]) -> Option<String> {
         .collect()
 }
 
+/// Frozen: see `docs/upgrading.md`.
 fn hash(label: &str, parts: &[impl AsRef<[u8]>]) -> [u8; 32] {
     let mut digest = Digest::new("oncegate/certificate/v1");
     digest.part(label.as_bytes());

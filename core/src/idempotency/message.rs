@@ -33,6 +33,7 @@ use self::{
 /// The longest value, in bytes before decoding.
 pub(super) const MAX_VALUE_BYTES: usize = 1 << 20;
 
+/// Frozen: see `docs/upgrading.md`.
 const UTF8_BYTE_ORDER_MARK: &[u8] = b"\xEF\xBB\xBF";
 
 /// The reason a value cannot be read. The messages never include data from the HTTP message.
@@ -111,6 +112,7 @@ impl<'a> Message<'a> {
         }
     }
 
+    /// Frozen: see `docs/upgrading.md`.
     pub(super) fn typed_body(&self) -> Result<Body<'a>, ExtractError> {
         if has_content_encoding(self.headers) {
             return Err(ExtractError::Encoded);
@@ -166,6 +168,7 @@ impl<'a> Message<'a> {
 }
 
 /// The location of a value in a message. `FromStr` and `Display` use the configuration syntax.
+/// Frozen: see `docs/upgrading.md`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, derive_more::Display)]
 pub enum FieldSource {
     /// `header:NAME`: the header value, without surrounding whitespace.

@@ -6,11 +6,14 @@
 //!
 //! Upstreams disagree about `%2F`: some read `/a%2Fb` as two segments, and others as one. A path
 //! with `%2F` therefore has two canonical forms, and routing may try both.
+//!
+//! The literals in this file's functions are frozen: see `docs/upgrading.md`.
 
 use std::borrow::Cow;
 
 use hex::FromHex;
 
+/// Frozen: see `docs/upgrading.md`.
 const ESCAPE_BYTES: usize = 3;
 
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -58,6 +58,7 @@ pub(in crate::config) struct RouteSelector {
     /// empty value matches any host.
     pub(in crate::config) host: Located<Option<HostPattern>>,
     /// Whether the path is matched case-insensitively. Set this if the upstream ignores case.
+    // This default is frozen: see `docs/upgrading.md`.
     #[schemars(extend("default" = false))]
     pub(in crate::config) ignore_case: Located<bool>,
     /// Conditions that must all hold for the request. `FIELD` holds if the field is present.
@@ -74,6 +75,7 @@ pub(in crate::config) struct Rules {
     #[schemars(extend("default" = "enforce"))]
     pub(in crate::config) mode: Located<Mode>,
     /// Methods to protect. A route matches only these methods.
+    // This default is frozen: see `docs/upgrading.md`.
     #[schemars(extend("default" = ["POST", "PATCH"]))]
     pub(in crate::config) methods: List<Method>,
     /// Location and format of the idempotency key.
@@ -83,6 +85,7 @@ pub(in crate::config) struct Rules {
     /// (needs `server.trusted_proxies`) or `forward-auth` (needs `forward_auth`). If a request has
     /// several of them, they identify the caller together. With an empty list, all callers share
     /// their keys.
+    // This default is frozen: see `docs/upgrading.md`.
     #[schemars(extend("default" = ["header:Authorization", "header:X-API-Key"]))]
     pub(in crate::config) scope: List<ScopeSource>,
     /// Treatment of a request that has an idempotency key but none of the credentials in `scope`.
@@ -172,6 +175,7 @@ pub(in crate::config) struct Rules {
 pub(in crate::config) struct Key {
     /// Request header that carries the key. The setting is shorthand for
     /// `sources = ["header:NAME"]`.
+    // This default is frozen: see `docs/upgrading.md`.
     #[schemars(extend("default" = "Idempotency-Key"))]
     pub(in crate::config) header: Located<HeaderName>,
     /// Places to look for the key: `header:NAME`, `json:/POINTER`, `xml:/PATH`, `form:NAME` or
@@ -201,11 +205,13 @@ pub(in crate::config) struct Key {
     /// keys. With `global`, the key alone names the record, so keys must be random, or be the hash
     /// of a form with a random token. A request with any other credential then gets 409
     /// `caller-changed`.
+    // This default is frozen: see `docs/upgrading.md`.
     #[schemars(extend("default" = "caller"))]
     pub(in crate::config) uniqueness: Located<Uniqueness>,
     /// Whether the request's path is part of the record ID, so that one key can be used on several
     /// paths. A path with a dot segment or `%2F` then gets 400. `"auto"` means `true` only with
     /// `outcome = "webhook"`.
+    // This default is frozen: see `docs/upgrading.md`.
     #[schemars(extend("default" = "auto"))]
     pub(in crate::config) per_path: Located<OrAuto<bool>>,
 }
@@ -215,6 +221,7 @@ pub(in crate::config) struct Key {
 pub(in crate::config) struct Fingerprint {
     /// Format in which [bodies are compared](configuration.md#how-bodies-are-compared): `auto`,
     /// `raw`, `json`, `xml`, `form`, `multipart` or `none`.
+    // This default is frozen: see `docs/upgrading.md`.
     #[schemars(extend("default" = "auto"))]
     pub(in crate::config) body: Located<BodyFormat>,
     /// Parts of the body that the comparison ignores. They are JSON Pointers for `json`, paths for

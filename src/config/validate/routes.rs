@@ -201,6 +201,7 @@ fn key_rules(rules: &Rules, status_classes: &StatusClasses, file: &ConfigFile) -
 
     // By default, only a route with `outcome = "webhook"` has separate keys for each path. The key
     // of a webhook identifies an event, and two endpoints can receive the same event.
+    // This default is frozen: see `docs/upgrading.md`.
     let per_path = match rules.key.per_path.value {
         OrAuto::Value(per_path) => per_path,
         OrAuto::Auto => status_classes.is_webhook(),
@@ -221,6 +222,7 @@ fn fingerprint_rules(rules: &Rules, key: &KeyRules) -> FingerprintRules {
     // With `detects_json`, `fingerprint.body = "auto"` normalizes a JSON body of up to 64 KiB, and
     // hashes a longer one as it is. Reformatting can move a retry across that limit, and so change
     // its fingerprint. With `request-hash` that would change the key, so the retry would execute.
+    // This rule is frozen: see `docs/upgrading.md`.
     let is_fingerprint_the_key = key.sources.contains(&KeySource::RequestHash);
 
     FingerprintRules {

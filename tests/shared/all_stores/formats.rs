@@ -194,7 +194,7 @@ fn check_sample(backend: &Backend, sample: &str, configure: fn(ProxyBuilder) -> 
     assert_eq!(
         written,
         describe(&mut store),
-        "this build writes another format"
+        "this build writes another format; see \"Changing a format\" in docs/upgrading.md"
     );
 
     let proxy = config.start();

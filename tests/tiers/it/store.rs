@@ -2,6 +2,7 @@
 
 mod deleted_records;
 mod embedded;
+mod frozen;
 
 /// Selects the stores on which this binary runs the conformance tests in `conformance`.
 macro_rules! store_tests {

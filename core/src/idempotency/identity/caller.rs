@@ -13,6 +13,8 @@
 //! JWTs. The ID covers only the issuer and the user, so the retry finds the record. The tag covers
 //! the whole token, so it differs, and the retry gets 409 `caller-changed`. A replay would be
 //! unsafe, because anyone can forge an unverified token for that user.
+//!
+//! The literals in this file's functions are frozen: see `docs/upgrading.md`.
 
 mod credential;
 mod header_names;
@@ -44,10 +46,11 @@ use self::{
 use super::{digest::Digest, key::IdempotencyKey, keyring::HashKey};
 use crate::idempotency::policy::{Anonymous, ForwardAuth, ScopeRules, ScopeSource, Uniqueness};
 
-// The domain strings keep the kinds of hash distinct. These and all other literals that are
-// hashed in this file are frozen: changing one makes existing records unreachable or unusable.
+/// Frozen: see `docs/upgrading.md`.
 const CALLER_ID_DOMAIN: &str = "oncegate/caller-id/v1";
+/// Frozen: see `docs/upgrading.md`.
 const RECORD_ID_DOMAIN: &str = "oncegate/record-id/v1";
+/// Frozen: see `docs/upgrading.md`.
 const TAG_DOMAIN: &str = "oncegate/caller-tag/v1";
 
 /// A hash that identifies a caller. Unlike the tag, it survives a new JWT or request signature.

@@ -12,9 +12,10 @@ use http::{HeaderMap, HeaderValue};
 use super::{digest::Digest, keyring::HashKey};
 use crate::idempotency::message::{FieldSource, Fields, JsonPointer, Message};
 
-/// The longest value, in bytes after unescaping.
+/// The longest value, in bytes after unescaping. Frozen: see `docs/upgrading.md`.
 const MAX_VALUE_BYTES: usize = 255;
 /// The longest spelling of a value. An escape turns one byte into six, and quotes add two.
+/// Frozen: see `docs/upgrading.md`.
 const MAX_TOKEN_BYTES: usize = 6 * MAX_VALUE_BYTES + 2;
 /// The length of a stored hash, in bytes before hexadecimal encoding.
 const HASH_BYTES: usize = 16;
@@ -135,7 +136,7 @@ enum Scalar {
 
 impl Scalar {
     /// Reads `token`, which is one valid JSON value. Returns `None` if it has another type, is too
-    /// long, or contains a lone surrogate.
+    /// long, or contains a lone surrogate. Frozen: see `docs/upgrading.md`.
     fn parse(token: &[u8]) -> Option<Self> {
         // Decoding copies, so the length is limited first.
         if token.len() > MAX_TOKEN_BYTES {

@@ -6,6 +6,8 @@
 //!
 //! To *normalize* a body is to remove differences that do not change its meaning, such as the order
 //! of JSON members.
+//!
+//! The literals in this file's functions are frozen: see `docs/upgrading.md`.
 
 mod body;
 mod content_type;
@@ -108,8 +110,7 @@ impl Fingerprint {
     }
 }
 
-/// Separates fingerprints from other hashes. Like every literal that this module hashes, it must
-/// never change, because records store fingerprints.
+/// Separates fingerprints from other hashes. Frozen: see `docs/upgrading.md`.
 const DOMAIN: &str = "oncegate/fingerprint/v1";
 
 struct HashedRequest {
@@ -194,6 +195,7 @@ pub(crate) fn is_multipart(headers: &HeaderMap) -> bool {
 }
 
 /// Headers that some frameworks use in place of the request method.
+/// Frozen: see `docs/upgrading.md`.
 const METHOD_OVERRIDES: [&str; 3] = [
     "x-http-method-override",
     "x-http-method",
@@ -201,7 +203,7 @@ const METHOD_OVERRIDES: [&str; 3] = [
 ];
 
 /// Headers that name one of several operations at the same URL: those of Next.js Server Actions,
-/// SOAP 1.1 (§6.1.1) and AWS's JSON protocols.
+/// SOAP 1.1 (§6.1.1) and AWS's JSON protocols. Frozen: see `docs/upgrading.md`.
 const OPERATION_HEADERS: [&str; 3] = ["next-action", "soapaction", "x-amz-target"];
 
 /// Returns whether the lowercase header `name` is a method override or names the operation. Such a

@@ -17,11 +17,11 @@ use crate::idempotency::{
 };
 
 /// Starts every `request-hash` key. A client cannot send such a key, because it contains a control
-/// character.
+/// character. Frozen: see `docs/upgrading.md`.
 const REQUEST_HASH_PREFIX: &str = "request-hash\n";
 
 /// Separates the parts of a combined key. No part can contain it, because it is a control
-/// character.
+/// character. Frozen: see `docs/upgrading.md`.
 const PART_SEPARATOR: char = '\t';
 
 /// A validated, unquoted idempotency key. Keys are treated as secrets, so `Debug` omits the value.
@@ -119,6 +119,7 @@ impl IdempotencyKey {
         Self::validate(value, rules)
     }
 
+    /// Frozen: see `docs/upgrading.md`.
     pub(crate) fn request_hash(fingerprint: &[u8; 32]) -> Self {
         Self {
             text: format!("{REQUEST_HASH_PREFIX}{}", hex::encode(fingerprint)),
@@ -138,7 +139,7 @@ impl IdempotencyKey {
         self.is_request_hash().then_some(rules.window)
     }
 
-    /// Appends `part` to this key, forming a combined key.
+    /// Appends `part` to this key, forming a combined key. Frozen: see `docs/upgrading.md`.
     #[must_use]
     pub fn combine(self, part: Self) -> Self {
         Self {

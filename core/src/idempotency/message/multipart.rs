@@ -6,12 +6,16 @@
 //!
 //! Parsing is strict, so that a body is rejected if different parsers could split it differently:
 //! delimiter lines must end in CRLF, and the delimiter must not appear anywhere else.
+//!
+//! The literals in this file's functions are frozen: see `docs/upgrading.md`.
 
 use memchr::memmem::{Finder, find};
 
 /// The longest boundary. RFC 2046 allows 70 bytes, but some clients send more.
+/// Frozen: see `docs/upgrading.md`.
 pub(crate) const MAX_BOUNDARY_BYTES: usize = 256;
 
+/// Frozen: see `docs/upgrading.md`.
 const CRLF: &[u8] = b"\r\n";
 
 /// The bytes of a multipart body that are outside its parts.

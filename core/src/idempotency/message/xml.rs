@@ -19,7 +19,7 @@ pub(super) use self::encoding::decode;
 pub(super) use self::select::{Selection, select_all};
 use super::{ExtractError, FieldSource, Fields, ParseSourceError};
 
-/// The characters that XML 1.0 §2.3 treats as whitespace.
+/// The characters that XML 1.0 §2.3 treats as whitespace. Frozen: see `docs/upgrading.md`.
 const WHITESPACE: [char; 4] = [' ', '\t', '\r', '\n'];
 
 /// The location of an element, such as `/Envelope/Body/Transfer`, or of an attribute, such as
@@ -85,7 +85,7 @@ pub(crate) fn ignored_fields(ignored: &[String]) -> impl Iterator<Item = FieldSo
 }
 
 /// Returns the text of a body without the nodes at the `ignored` paths, for its fingerprint. A path
-/// that is invalid or selects nothing has no effect.
+/// that is invalid or selects nothing has no effect. Frozen: see `docs/upgrading.md`.
 ///
 /// # Errors
 /// Fails if the body cannot be read as XML, or if an ignored node or an element that contains it is
@@ -119,12 +119,13 @@ pub(crate) fn without(fields: &Fields<'_>, ignored: &[String]) -> Result<String,
     Ok(kept)
 }
 
+/// Frozen: see `docs/upgrading.md`.
 fn is_qualified_name(name: &str) -> bool {
     name.splitn(2, ':').all(is_local_name)
 }
 
 /// Returns whether `name` has the form of an `NCName` (Namespaces in XML §3). Any non-ASCII
-/// character is accepted.
+/// character is accepted. Frozen: see `docs/upgrading.md`.
 fn is_local_name(name: &str) -> bool {
     let may_be_first = |first: char| !first.is_ascii_digit() && !matches!(first, '-' | '.');
     let is_name_byte =

@@ -32,7 +32,7 @@ use crate::idempotency::{
     },
 };
 
-/// The name of the request header that asks for a cancellation.
+/// The name of the request header that asks for a cancellation. Frozen: see `docs/upgrading.md`.
 pub const CANCEL_HEADER: &str = "idempotency-cancel";
 
 /// What a protected request does once it has claimed its key.

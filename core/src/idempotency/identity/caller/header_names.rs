@@ -5,6 +5,7 @@
 use http::HeaderName;
 
 /// Words that mark a credential at the end of a name, as in `X-Auth-Token`.
+/// Frozen: see `docs/upgrading.md`.
 #[rustfmt::skip]
 const CREDENTIAL_ENDINGS: &[&str] = &[
     "assertion", "auth", "authentication", "authorization", "credential", "credentials", "jwt",
@@ -12,9 +13,11 @@ const CREDENTIAL_ENDINGS: &[&str] = &[
 ];
 
 /// Words that mark a credential anywhere in a name, as in `X-Hub-Signature-256`.
+/// Frozen: see `docs/upgrading.md`.
 const CREDENTIAL_WORDS: &[&str] = &["hmac", "signature", "wsse"];
 
 /// Words that mark a tenant at the end of a name, as in `Stripe-Account`.
+/// Frozen: see `docs/upgrading.md`.
 #[rustfmt::skip]
 const TENANT_ENDINGS: &[&str] = &[
     "account", "actas", "appid", "applicationid", "business", "clientid", "company", "consumer",
@@ -24,7 +27,7 @@ const TENANT_ENDINGS: &[&str] = &[
     "subscription", "sudo", "team", "tenant", "user", "workspace",
 ];
 
-/// Words that may follow an ending, as in `X-Tenant-Id`.
+/// Words that may follow an ending, as in `X-Tenant-Id`. Frozen: see `docs/upgrading.md`.
 #[rustfmt::skip]
 const QUALIFIERS: &[&str] = &[
     "code", "context", "domain", "email", "guid", "id", "identifier", "key", "name", "number",
@@ -32,7 +35,7 @@ const QUALIFIERS: &[&str] = &[
 ];
 
 /// Words that mark a value that belongs to one attempt rather than to the caller, as in
-/// `X-CSRF-Token`.
+/// `X-CSRF-Token`. Frozen: see `docs/upgrading.md`.
 #[rustfmt::skip]
 const PER_REQUEST_WORDS: &[&str] = &[
     "antiforgery", "captcha", "correlation", "csrf", "idempoten", "nonce", "proxyauthorization",
@@ -52,7 +55,7 @@ const TOOL_HEADERS: &[&str] = &[
 /// Whole names of headers that describe the client and its page. An API may accept a session only
 /// together with them: Flask-Login binds it to `User-Agent`, Laravel Sanctum needs `Origin` or
 /// `Referer`, and WordPress needs `X-WP-Nonce`. That nonce is reusable. Any other may be valid only
-/// once, and a lookup would then use it up.
+/// once, and a lookup would then use it up. Frozen: see `docs/upgrading.md`.
 const CLIENT_HEADERS: &[&str] = &[
     "accept-language",
     "origin",
@@ -63,7 +66,7 @@ const CLIENT_HEADERS: &[&str] = &[
 ];
 
 /// Only this many letters and digits at the end of a name are examined, which bounds the work for a
-/// very long name.
+/// very long name. Frozen: see `docs/upgrading.md`.
 const MAX_EXAMINED_LETTERS: usize = 64;
 
 /// What a header says about the caller.
@@ -79,6 +82,7 @@ pub(super) enum Kind {
 
 /// Classifies a header by the letters and digits of its name, so that `X-Tenant-Id` and `TenantId`
 /// are alike. Returns `None` if the name suggests neither a tenant nor a credential.
+/// Frozen: see `docs/upgrading.md`.
 pub(super) fn classify(name: &HeaderName) -> Option<Kind> {
     match name.as_str() {
         "forwarded" | "x-forwarded-host" => Some(Kind::Host),
@@ -93,6 +97,7 @@ pub(super) fn classify(name: &HeaderName) -> Option<Kind> {
     }
 }
 
+/// Frozen: see `docs/upgrading.md`.
 fn classify_by_words(name: &str) -> Option<Kind> {
     let mut all_letters = name.to_owned();
     all_letters.retain(|letter| letter.is_ascii_alphanumeric());

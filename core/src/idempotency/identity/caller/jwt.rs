@@ -3,6 +3,8 @@
 //! This lets a retry with a refreshed token find its record instead of executing again. The
 //! unverified values never grant access: the record stores a hash of the whole token, and any other
 //! token for the same subject gets 409 `caller-changed`.
+//!
+//! The literals in this file's functions are frozen: see `docs/upgrading.md`.
 
 use std::fmt;
 
@@ -215,7 +217,7 @@ fn is_base64url(part: &[u8]) -> bool {
 }
 
 /// Base64url without padding (RFC 7515 §2). Nonzero trailing bits are accepted, as most verifiers
-/// do, so that such a token does not become a separate caller.
+/// do, so that such a token does not become a separate caller. Frozen: see `docs/upgrading.md`.
 const BASE64URL: GeneralPurpose = GeneralPurpose::new(
     &alphabet::URL_SAFE,
     GeneralPurposeConfig::new()

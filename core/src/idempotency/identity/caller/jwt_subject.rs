@@ -1,4 +1,6 @@
 //! Finds the user in the payload of an unverified JWT that has no usable `sub`.
+//!
+//! The literals in this file's functions are frozen: see `docs/upgrading.md`.
 
 use serde_json::Value;
 
@@ -7,6 +9,7 @@ use serde_json::Value;
 ///
 /// `id` sometimes identifies the token instead of the user, so it comes after the unambiguous
 /// names. It comes before names such as `account`, whose value several users may share.
+/// Frozen: see `docs/upgrading.md`.
 #[rustfmt::skip]
 const USER_NAMES: &[&str] = &[
     "sub", "subject", "user", "uid", "usr", "identity", "nameid", "nameidentifier", "oid",
@@ -16,7 +19,7 @@ const USER_NAMES: &[&str] = &[
     "application", "service", "u", "data",
 ];
 
-/// Names of claims within which user IDs are unique.
+/// Names of claims within which user IDs are unique. Frozen: see `docs/upgrading.md`.
 const TENANT_NAMES: &[&str] = &[
     "tenant",
     "org",
@@ -27,18 +30,20 @@ const TENANT_NAMES: &[&str] = &[
 ];
 
 /// Words that may follow a name, as in `user_id` or `{"user": {"id": 7}}`, in order of preference.
-/// The empty word stands for the name alone.
+/// The empty word stands for the name alone. Frozen: see `docs/upgrading.md`.
 const QUALIFIERS: &[&str] = &[
     "id", "uuid", "uid", "guid", "pk", "", "no", "number", "ref", "name", "login", "email",
 ];
 
-/// Objects whose members are treated as top-level claims.
+/// Objects whose members are treated as top-level claims. Frozen: see `docs/upgrading.md`.
 const WRAPPERS: &[&str] = &[
     "data", "payload", "claims", "context", "sub", "identity", "userinfo",
 ];
 
 /// The most claims that are examined, which bounds the work for a hostile token.
+/// Frozen: see `docs/upgrading.md`.
 const MAX_CLAIMS: usize = 128;
+/// Frozen: see `docs/upgrading.md`.
 const MAX_NAME_BYTES: usize = 64;
 
 /// A string or number at any depth of a token's payload.

@@ -14,6 +14,8 @@
 //! | `signer:signature` | `AWS alice:…` |
 //!
 //! `message_signature` reads a signature that has headers of its own.
+//!
+//! The literals in this file's functions are frozen: see `docs/upgrading.md`.
 
 use http::{HeaderMap, HeaderName};
 
@@ -26,6 +28,7 @@ struct ParameterScheme {
     signer_parameters: &'static [&'static str],
 }
 
+/// Frozen: see `docs/upgrading.md`.
 const PARAMETER_SCHEMES: &[ParameterScheme] = &[
     ParameterScheme {
         name: "digest",
@@ -51,7 +54,7 @@ const PARAMETER_SCHEMES: &[ParameterScheme] = &[
 
 /// Parameters that name the signer in any other scheme that has one of the
 /// [`SIGNATURE_PARAMETERS`], in order of preference. This covers AWS Signature Versions 4 and 4A,
-/// their derivatives, and HTTP Signatures.
+/// their derivatives, and HTTP Signatures. Frozen: see `docs/upgrading.md`.
 #[rustfmt::skip]
 const SIGNER_PARAMETERS: &[&str] = &[
     "credential", "keyid", "key_id", "awsaccesskeyid", "accesskeyid", "accesskey", "access_key",
@@ -59,10 +62,11 @@ const SIGNER_PARAMETERS: &[&str] = &[
     "app_id", "key", "id",
 ];
 
-/// Parameters that show that a credential is a signature.
+/// Parameters that show that a credential is a signature. Frozen: see `docs/upgrading.md`.
 const SIGNATURE_PARAMETERS: &[&str] = &["signature", "sig", "sign", "mac", "hmac"];
 
 /// Schemes of the form `SCHEME signer:signature`, besides those with `hmac` in their name.
+/// Frozen: see `docs/upgrading.md`.
 const COLON_SCHEMES: &[&str] = &[
     "aws",
     "goog1",
@@ -75,7 +79,9 @@ const COLON_SCHEMES: &[&str] = &[
     "amx",
 ];
 
+/// Frozen: see `docs/upgrading.md`.
 const SIGNATURE: HeaderName = HeaderName::from_static("signature");
+/// Frozen: see `docs/upgrading.md`.
 const SIGNATURE_INPUT: HeaderName = HeaderName::from_static("signature-input");
 
 /// The values that identify a signer. The list is empty for a Kerberos token, in which the name is

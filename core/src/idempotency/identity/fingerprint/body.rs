@@ -1,7 +1,9 @@
 //! Adds a request's body to its fingerprint.
 //!
 //! A label such as `json` or `raw` is hashed before the body, so that bodies in different formats
-//! cannot collide. The labels must never change, because records store fingerprints.
+//! cannot collide.
+//!
+//! The literals in this file's functions are frozen: see `docs/upgrading.md`.
 
 use http::HeaderMap;
 
@@ -15,8 +17,11 @@ use crate::idempotency::{
     policy::{BodyFormat, FingerprintRules},
 };
 
+/// Frozen: see `docs/upgrading.md`.
 const MAX_NORMALIZED_BYTES: usize = 1 << 20;
+/// Frozen: see `docs/upgrading.md`.
 const MAX_FORM_FIELDS: usize = 10_000;
+/// Frozen: see `docs/upgrading.md`.
 pub(crate) const MAX_DETECTED_JSON_BYTES: usize = 64 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

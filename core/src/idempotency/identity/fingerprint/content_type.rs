@@ -1,5 +1,7 @@
 //! Parses `Content-Type` for fingerprinting. The header is hashed as sent, except for a multipart
 //! boundary, which is left out because most clients choose a new one for each attempt.
+//!
+//! The literals in this file's functions are frozen: see `docs/upgrading.md`.
 
 use http::{HeaderMap, header};
 
@@ -11,10 +13,11 @@ use crate::idempotency::{
     },
 };
 
+/// Frozen: see `docs/upgrading.md`.
 const BOUNDARY: &[u8] = b"boundary";
 
 /// The punctuation that RFC 2046 §5.1.1 allows in a boundary, and then the rest of that in a token
-/// (RFC 9110 §5.6.2), which hand-written clients use too.
+/// (RFC 9110 §5.6.2), which hand-written clients use too. Frozen: see `docs/upgrading.md`.
 const BOUNDARY_PUNCTUATION: &[u8] = b"'()+_,-./:=? !#$%&*^`|~";
 
 pub(crate) struct ContentType<'a> {

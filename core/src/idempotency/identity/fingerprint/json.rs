@@ -4,23 +4,31 @@
 //! because converting them to `f64` would make distinct large IDs equal. Input with repeated
 //! members, trailing text, a byte order mark or excessive nesting has no canonical form and is
 //! compared raw.
+//!
+//! The literals in this file's functions are frozen: see `docs/upgrading.md`.
 
 use std::ops::RangeInclusive;
 
 use crate::idempotency::message::JsonPointer;
 
 /// Maximum nesting of arrays and objects, which bounds the recursion.
+/// Frozen: see `docs/upgrading.md`.
 const MAX_DEPTH: usize = 128;
 
 /// Most objects have no more members than this.
 const USUAL_MEMBERS: usize = 16;
 
+/// Frozen: see `docs/upgrading.md`.
 const STRING_TAG: u8 = b'"';
 /// Ends a string in the canonical form. It occurs neither in UTF-8 nor in an encoded surrogate.
+/// Frozen: see `docs/upgrading.md`.
 const STRING_END: u8 = 0xFF;
+/// Frozen: see `docs/upgrading.md`.
 const NUMBER_TAG: u8 = b'#';
 
+/// Frozen: see `docs/upgrading.md`.
 const HIGH_SURROGATES: RangeInclusive<u32> = 0xD800..=0xDBFF;
+/// Frozen: see `docs/upgrading.md`.
 const LOW_SURROGATES: RangeInclusive<u32> = 0xDC00..=0xDFFF;
 
 /// The segments of a JSON Pointer that lead from the current value to an ignored one. An empty

@@ -3,6 +3,8 @@
 //! The byte order mark, the `charset` parameter and the XML declaration can each name an encoding.
 //! Parsers disagree about their precedence, so a body is rejected if they lead to different texts.
 //! Only UTF-8, ISO-8859-1 (Latin-1) and US-ASCII are supported.
+//!
+//! The literals in this file's functions are frozen: see `docs/upgrading.md`.
 
 use std::borrow::Cow;
 
@@ -16,7 +18,7 @@ use crate::idempotency::message::{
 /// The largest document that is converted from ISO-8859-1, which copies it.
 pub(super) const MAX_CONVERTED_BYTES: usize = 4 << 20;
 
-/// The XML declaration must end within this many bytes.
+/// The XML declaration must end within this many bytes. Frozen: see `docs/upgrading.md`.
 const MAX_DECLARATION_BYTES: usize = 1024;
 
 pub(in crate::idempotency::message) fn decode<'a>(

@@ -2,6 +2,8 @@
 //!
 //! quick-xml does the parsing, but leaves many of the checks of XML 1.0 to its caller. This module
 //! adds them, and bounds the memory that the parser uses.
+//!
+//! The literals in this file's functions are frozen: see `docs/upgrading.md`.
 
 use std::ops::Range;
 
@@ -15,9 +17,11 @@ use super::{WHITESPACE, doctype, is_qualified_name};
 use crate::idempotency::message::ExtractError::{self, Malformed, TooLarge};
 
 /// The limit for one tag, and for the parser's copy of the names of all open elements.
+/// Frozen: see `docs/upgrading.md`.
 const MAX_MARKUP_BYTES: usize = 1 << 20;
 
 /// An entity or character reference, such as `&amp;` or `&#233;`, must be shorter than this.
+/// Frozen: see `docs/upgrading.md`.
 const REFERENCE_BYTES_LIMIT: usize = 100;
 
 /// Calls `visit` with each event of `document` and the range of its bytes. An empty element, such
