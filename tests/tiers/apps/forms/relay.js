@@ -2,17 +2,22 @@
 
 const { once } = require("node:events");
 const http = require("node:http");
+const { setTimeout: sleep } = require("node:timers/promises");
 
 class Relay {
   /** While this is set, every connection closes when the response to a POST arrives. */
   losesResponses = false;
   #hold = null;
+  #started = 0;
+  #ended = 0;
 
   constructor(port, target) {
     this.port = port;
     this.server = http.createServer({ keepAliveTimeout: 0 }, (request, response) => {
       const { method, headers } = request;
       this.server.emit(method);
+      this.#started++;
+      response.on("close", () => this.#ended++);
 
       const forwarded = http.request(target + request.url, { method, headers, agent: false });
       forwarded.on("response", (answer) => this.#respond(request, answer, response));
@@ -31,6 +36,15 @@ class Relay {
   stop() {
     this.server.close();
     this.server.closeAllConnections();
+  }
+
+  /** Waits until no request has been open for half a second. */
+  async idle() {
+    let ended;
+    do {
+      ended = this.#ended;
+      await sleep(500);
+    } while (this.#started > ended);
   }
 
   /** Waits until a POST arrives. */

@@ -39,7 +39,9 @@ class Customer {
   /** Sends the form, and runs `meanwhile` while the browser waits for the next page. */
   async submit(meanwhile = async () => {}) {
     // Flask rewrites its cookie even with a font, which must not arrive between two clicks by chance.
-    await this.page.waitForLoadState("networkidle");
+    // Playwright's `networkidle` can wait forever on a busy machine.
+    await this.page.evaluate(() => document.fonts.ready.then(() => {}));
+    await network.idle();
 
     // Playwright cannot find an element during a navigation, but the mouse stays where it is.
     await this.page.hover(shop.button);
