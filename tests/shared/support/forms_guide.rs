@@ -4,6 +4,9 @@ use crate::repo::code_blocks;
 
 pub const PAGE: &str = "docs/guides/html-forms.md";
 
+/// The line that the guide adds for a shop that posts every form to `/index.php`.
+pub const QUERY_CONDITION: &str = r#"when = ["query:main_page=checkout_process"]"#;
+
 /// Returns the file as printed, in shadow mode.
 pub fn file() -> String {
     code_blocks(PAGE, "toml").remove(0)
@@ -11,6 +14,19 @@ pub fn file() -> String {
 
 pub fn enforcing_file() -> String {
     file().replace("mode = \"shadow\"\n", "")
+}
+
+/// Applies the printed diff of the optional step to `file`.
+pub fn with_optional_step(file: &str) -> String {
+    let diff = code_blocks(PAGE, "diff").remove(0);
+    let lines_with = |sign| -> String {
+        let lines = diff.split_inclusive('\n');
+        lines.filter_map(|line| line.strip_prefix(sign)).collect()
+    };
+
+    let (removed, added) = (lines_with('-'), lines_with('+'));
+    assert!(file.contains(&removed), "the file lacks {removed}");
+    file.replace(&removed, &added)
 }
 
 /// Returns the lines of the form's route.

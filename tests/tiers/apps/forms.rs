@@ -1,8 +1,6 @@
-//! Chromium sends forms that have no key to four unmodified applications, directly and through the
-//! file of the guide on HTML forms. `forms/visit.js` has the steps, and the guide's table has the
-//! expected counts. An order is a purchase, a bill or an issue, and is named after its step.
-
-use std::thread;
+//! Chromium sends forms that have no key to five applications, directly and through the file of the
+//! guide on HTML forms. `forms/visit.js` has the steps, and `docs/testing.md` has the expected
+//! counts. An order is a purchase, a bill or an issue, and is named after its step.
 
 use rusqlite::Connection;
 
@@ -10,17 +8,20 @@ use crate::{
     bank::gunicorn_in,
     redmine::Redmine,
     shop::Shop,
-    support::{forms_guide, port::ReservedPort, proxy::Proxy, repo::read_repo_file},
+    support::{
+        client::parallel, forms_guide, port::ReservedPort, proxy::Proxy, repo::read_repo_file,
+    },
     tools,
 };
 
-/// The name of the orders that each row of the guide's table counts, and how many the customers
+/// The name of the orders that each row of the published table counts, and how many the customers
 /// intend.
-const INTENDED: [(&str, usize); 10] = [
+const INTENDED: [(&str, usize); 11] = [
     ("typo", 1),
     ("double click", 1),
     ("late click", 1),
     ("lost response", 1),
+    ("late reload", 1),
     ("lost, other tab", 1),
     ("two customers", 2),
     ("after Back", 1),
@@ -35,6 +36,8 @@ struct Site {
     name: &'static str,
     url: String,
     form_path: &'static str,
+    /// The route's `when` line, if the path does not select the form.
+    when: &'static str,
     health_path: &'static str,
     cookies: &'static [&'static str],
     /// Reads the name of each order from the database. It owns the application's process.
@@ -44,7 +47,10 @@ struct Site {
 #[derive(Clone, Copy)]
 enum Entry {
     Direct,
-    Enforcing,
+    PrintedFile,
+    /// The printed file, with a `retention` that a test can wait for.
+    ShortRetention,
+    OptionalStep,
 }
 
 #[derive(Debug)]
@@ -64,6 +70,7 @@ impl Site {
             name: shop.name,
             url: shop.url(),
             form_path: "/checkout/preview/",
+            when: "",
             health_path: "/static/oscar/favicon.ico",
             cookies: &["sessionid", "csrftoken"],
             read_orders: Box::new(move || select(&shop, query)),
@@ -77,6 +84,7 @@ impl Site {
             name: shop.name,
             url: shop.url(),
             form_path: "/{project}/add",
+            when: "",
             health_path: "/healthcheck",
             cookies: &["session"],
             // The demonstration project starts with three bills.
@@ -91,6 +99,7 @@ impl Site {
             name: "redmine",
             url: redmine.url(),
             form_path: "/projects/{project}/issues",
+            when: "",
             health_path: "/favicon.ico",
             cookies: &["Redmine"],
             read_orders: Box::new(move || redmine.issues().into_values().collect()),
@@ -104,17 +113,32 @@ impl Site {
             name: shop.name,
             url: shop.url(),
             form_path: "/checkout",
+            when: "",
             health_path: "/health",
             cookies: &["laravel_session", "XSRF-TOKEN"],
             read_orders: Box::new(move || select(&shop, "SELECT item FROM orders")),
         }
     }
 
-    fn file(&self) -> String {
+    fn php() -> Self {
+        let shop = Shop::php("php", "../apps/forms/php_shop.php");
+
+        Self {
+            name: shop.name,
+            url: shop.url(),
+            form_path: "/index.php",
+            when: forms_guide::QUERY_CONDITION,
+            health_path: "/health",
+            cookies: &["PHPSESSID"],
+            read_orders: Box::new(move || select(&shop, "SELECT item FROM orders")),
+        }
+    }
+
+    fn adapt(&self, file: &str) -> String {
+        let address = format!("\"{}\"\n{}", self.form_path, self.when);
         let cookies = self.cookies.join(r#"", "cookie:"#);
 
-        forms_guide::enforcing_file()
-            .replace("/checkout/preview/", self.form_path)
+        file.replace(r#""/checkout/preview/""#, &address)
             .replace("/health", self.health_path)
             .replace(r#"sessionid", "cookie:csrftoken"#, &cookies)
     }
@@ -123,10 +147,9 @@ impl Site {
     fn browse(&self, scenario: &str, entry: Entry) -> Visit {
         let backend = ReservedPort::new();
         let backend_url = format!("http://{}", backend.address);
-        let proxy = match entry {
-            Entry::Direct => None,
-            Entry::Enforcing => Some(Proxy::with_printed_file(&backend_url, &self.file())),
-        };
+        let proxy = entry
+            .file()
+            .map(|file| Proxy::with_printed_file(&backend_url, &self.adapt(&file)));
         let entry_address = proxy
             .as_ref()
             .map_or(backend.address, |proxy| proxy.address().tcp());
@@ -148,12 +171,81 @@ impl Site {
     }
 }
 
+impl Entry {
+    fn file(self) -> Option<String> {
+        let file = forms_guide::enforcing_file();
+
+        match self {
+            Self::Direct => None,
+            Self::PrintedFile => Some(file),
+            Self::ShortRetention => {
+                // These limits must be shorter than `retention`.
+                let limits = "[upstream]\nresponse_timeout = '20s'\nmax_execution = '20s'";
+                Some(
+                    file.replace("\"20m\"", "'30s'")
+                        .replace("[upstream]", limits),
+                )
+            }
+            Self::OptionalStep => Some(forms_guide::with_optional_step(&file)),
+        }
+    }
+}
+
 impl Visit {
-    /// Returns the count for each row of the guide's table, of which the last is the total.
-    fn counts(&self) -> Vec<usize> {
-        let count = |name| self.orders.iter().filter(|order| *order == name).count();
-        let steps = INTENDED.iter().map(|(name, _)| count(name));
-        steps.chain([self.orders.len()]).collect()
+    fn count(&self, name: &str) -> usize {
+        self.orders.iter().filter(|order| *order == name).count()
+    }
+
+    fn confirmations(&self, name: &str) -> usize {
+        let confirmed = format!("{name}: confirmed");
+        self.pages.iter().filter(|page| **page == confirmed).count()
+    }
+
+    /// Asserts that no step lost an order, added a duplicate or confirmed an order that does not
+    /// exist. A confirmation may be missing only where that has prevented a duplicate.
+    fn assert_no_worse_than(&self, direct: &Self) {
+        for (name, intended) in INTENDED {
+            let (orders, confirmations) = (self.count(name), self.confirmations(name));
+
+            assert!((intended..=direct.count(name)).contains(&orders), "{name}");
+            assert!(confirmations <= orders, "{name}");
+            if orders == direct.count(name) {
+                assert!(confirmations >= direct.confirmations(name), "{name}");
+            }
+        }
+    }
+
+    /// Asserts every page of the scenario `visit`. Each step ends with its confirmation, unless
+    /// `unconfirmed` has another page for it.
+    fn assert_pages(&self, unconfirmed: &[&str]) {
+        let resent = |step: &str| {
+            let other = unconfirmed.iter().find(|page| page.starts_with(step));
+            other.map_or(format!("{step}: confirmed"), ToString::to_string)
+        };
+
+        assert_eq!(
+            self.pages,
+            [
+                "bought again: confirmed",
+                "typo: invalid",
+                "typo: confirmed",
+                "double click: confirmed",
+                &resent("late click"),
+                "lost response: no connection",
+                "lost response: confirmed",
+                "late reload: no connection",
+                &resent("late reload"),
+                "lost, other tab: no connection",
+                &resent("lost, other tab"),
+                "two customers: confirmed",
+                "two customers: confirmed",
+                "after Back: confirmed",
+                "crash: error page",
+                "crash: error page",
+                "bought again: confirmed",
+                "logged out: refused",
+            ]
+        );
     }
 }
 
@@ -171,97 +263,145 @@ fn select(shop: &Shop, query: &str) -> Vec<String> {
     rows.map(Result::unwrap).collect()
 }
 
-/// Returns a column of the guide's table of results.
-fn published_counts(heading: &str) -> Vec<usize> {
-    let guide = read_repo_file(forms_guide::PAGE);
-    let mut rows = guide
-        .lines()
-        .skip_while(|line| !line.starts_with("| The customer |"))
-        .take_while(|line| line.starts_with('|'))
-        .map(|row| row.split('|').map(|cell| cell.trim_matches([' ', '*'])));
-
-    let column = rows.next().unwrap().position(|cell| cell == heading);
-    rows.skip(1)
-        .map(|mut row| row.nth(column.unwrap()).unwrap().parse().unwrap())
-        .collect()
+/// Runs a scenario for all entries at the same time, each on its own instance of the application.
+fn browse_each<const N: usize>(
+    start: fn() -> Site,
+    scenario: &str,
+    entries: [Entry; N],
+) -> [Visit; N] {
+    let visits = parallel(N, |index| start().browse(scenario, entries[index]));
+    println!("{scenario}: {visits:?}");
+    visits.try_into().unwrap()
 }
 
-/// Makes both visits at the same time, each on its own instance of the application. In the steps
-/// `cookie_rewritten`, the form is sent again with a newer cookie, which does not get the replay.
-fn check_visits(start: fn() -> Site, heading: &str, cookie_rewritten: &[&str]) {
-    let (direct, enforced) = thread::scope(|scope| {
-        let direct = scope.spawn(|| start().browse("visit", Entry::Direct));
-        let enforced = start().browse("visit", Entry::Enforcing);
-        (direct.join().unwrap(), enforced)
-    });
-    println!("{heading}, directly: {direct:?}");
-
-    let resent = |step: &str| {
-        if cookie_rewritten.contains(&step) {
-            format!("{step}: error page")
-        } else {
-            format!("{step}: confirmed")
-        }
+/// Asserts an application's column of the published table. A cell has a count for each of `visits`,
+/// and the last row has the totals.
+fn assert_published(heading: &str, visits: &[&Visit]) {
+    let cell = |count: &dyn Fn(&Visit) -> usize| {
+        let counts = visits.iter().map(|visit| count(visit).to_string());
+        counts.collect::<Vec<_>>().join(" / ")
     };
-    assert_eq!(
-        enforced.pages,
-        [
-            "bought again: confirmed",
-            "typo: invalid",
-            "typo: confirmed",
-            "double click: confirmed",
-            &resent("late click"),
-            "lost response: no connection",
-            "lost response: confirmed",
-            "lost, other tab: no connection",
-            &resent("lost, other tab"),
-            "two customers: confirmed",
-            "two customers: confirmed",
-            "after Back: confirmed",
-            "crash: error page",
-            "crash: error page",
-            "bought again: confirmed",
-            "logged out: refused",
-        ]
-    );
+    let steps = INTENDED.map(|(name, _)| cell(&|visit| visit.count(name)));
+    let total = cell(&|visit| visit.orders.len());
 
-    let counts = enforced.counts();
-    assert_eq!(counts[..INTENDED.len()], INTENDED.map(|(_, count)| count));
-    assert_eq!(counts, published_counts("Each with oncegate"));
-    assert_eq!(direct.counts(), published_counts(heading));
+    let page = read_repo_file("docs/testing.md");
+    let mut rows = page
+        .lines()
+        .skip_while(|line| !line.starts_with("| The customer | Oscar |"))
+        .take_while(|line| line.starts_with('|'))
+        .map(|row| row.split('|').map(str::trim));
+    let column = rows.next().unwrap().position(|cell| cell == heading);
+    let published = rows.skip(1).map(|mut row| row.nth(column.unwrap()));
+    let published: Vec<_> = published.map(Option::unwrap).collect();
+
+    assert_eq!([&steps[..], &[total]].concat(), published);
+}
+
+/// Checks an application whose token lasts the session, which rules out the optional step.
+fn check_printed_file(start: fn() -> Site, heading: &str) {
+    let [direct, printed] = browse_each(start, "visit", [Entry::Direct, Entry::PrintedFile]);
+
+    printed.assert_no_worse_than(&direct);
+    printed.assert_pages(&[]);
+    assert_published(heading, &[&direct, &printed]);
+}
+
+/// Checks an application whose token changes with each load of the page. Returns the visits through
+/// the printed file and with the optional step.
+fn check_both_files(start: fn() -> Site, heading: &str) -> [Visit; 2] {
+    let entries = [Entry::Direct, Entry::PrintedFile, Entry::OptionalStep];
+    let [direct, printed, optional] = browse_each(start, "visit", entries);
+
+    printed.assert_no_worse_than(&direct);
+    optional.assert_no_worse_than(&direct);
+    for (name, intended) in INTENDED {
+        assert_eq!(optional.count(name), intended, "{name}");
+    }
+    assert_published(heading, &[&direct, &printed, &optional]);
+
+    [printed, optional]
 }
 
 #[test]
 fn django_oscar() {
-    check_visits(Site::oscar, "Oscar", &[]);
+    let [printed, optional] = check_both_files(Site::oscar, "Oscar");
+    printed.assert_pages(&["late reload: refused"]);
+    optional.assert_pages(&[]);
 }
 
 #[test]
 fn ihatemoney() {
-    let cookie_rewritten = ["late click", "lost, other tab"];
-    check_visits(Site::ihatemoney, "ihatemoney", &cookie_rewritten);
+    let [printed, optional] = check_both_files(Site::ihatemoney, "ihatemoney");
+    printed.assert_pages(&[]);
+    optional.assert_pages(&["late click: error page", "lost, other tab: error page"]);
 }
 
 #[test]
 fn redmine() {
-    check_visits(Site::redmine, "Redmine", &["lost, other tab"]);
+    let [printed, optional] = check_both_files(Site::redmine, "Redmine");
+    printed.assert_pages(&[]);
+    optional.assert_pages(&["lost, other tab: error page"]);
 }
 
 #[test]
 fn laravel() {
-    check_visits(Site::laravel, "Laravel", &["late click", "lost, other tab"]);
+    check_printed_file(Site::laravel, "Laravel");
 }
 
-/// This is the limit with which the guide starts.
 #[test]
-fn same_form_after_back_gets_the_first_confirmation_although_the_basket_has_changed() {
-    let direct = Site::oscar().browse("back", Entry::Direct);
-    assert_eq!(direct.orders, ["first basket", "second basket"]);
+fn plain_php() {
+    check_printed_file(Site::php, "PHP");
+}
 
-    let enforced = Site::oscar().browse("back", Entry::Enforcing);
-    assert_eq!(enforced.orders, ["first basket"]);
+/// This and the next test show why the optional step needs a token that changes.
+#[test]
+fn identical_form_orders_another_basket_after_15_seconds_unless_the_optional_step_is_taken() {
+    let entries = [Entry::Direct, Entry::PrintedFile, Entry::OptionalStep];
+    let [direct, printed, optional] = browse_each(Site::php, "anotherBasket", entries);
+
+    assert_eq!(direct.orders, ["first basket", "second basket"]);
+    assert_eq!(printed.orders, direct.orders);
     assert_eq!(
-        enforced.pages,
+        printed.pages,
+        ["first basket: confirmed", "second basket: confirmed"]
+    );
+
+    assert_eq!(optional.orders, ["first basket"]);
+    assert_eq!(optional.pages[1], "second basket: another order confirmed");
+}
+
+#[test]
+fn identical_form_orders_another_basket_after_a_crash_unless_the_optional_step_is_taken() {
+    let entries = [Entry::Direct, Entry::ShortRetention, Entry::OptionalStep];
+    let [direct, printed, optional] = browse_each(Site::php, "basketAfterCrash", entries);
+
+    assert_eq!(
+        direct.orders,
+        ["first basket", "first basket", "second basket"]
+    );
+    assert_eq!(printed.orders, ["first basket", "second basket"]);
+    assert_eq!(
+        printed.pages,
+        [
+            "first basket: error page",
+            "first basket: error page",
+            "second basket: confirmed"
+        ]
+    );
+
+    assert_eq!(optional.orders, ["first basket"]);
+    assert_eq!(optional.pages[2], "second basket: error page");
+}
+
+/// This is the price that the guide states for the optional step.
+#[test]
+fn optional_step_gives_the_same_form_after_back_the_first_confirmation() {
+    let [direct, optional] = browse_each(Site::oscar, "back", [Entry::Direct, Entry::OptionalStep]);
+
+    assert_eq!(direct.orders, ["first basket", "second basket"]);
+    assert_eq!(optional.orders, ["first basket"]);
+    assert_eq!(
+        optional.pages,
         [
             "first basket: confirmed",
             "second basket: another order confirmed"

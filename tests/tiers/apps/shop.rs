@@ -49,11 +49,15 @@ impl Shop {
     }
 
     pub(crate) fn laravel() -> Self {
-        Self::start("laravel", |address| {
+        Self::php("laravel", "../apps/visit/laravel_shop.php")
+    }
+
+    /// Runs `script` for every request, in PHP's built-in server.
+    pub(crate) fn php(name: &'static str, script: &str) -> Self {
+        Self::start(name, |address| {
             let mut php = tools::command("php");
             php.env("PHP_CLI_SERVER_WORKERS", "4")
-                .args(["-S", &address.to_string()])
-                .arg("../apps/visit/laravel_shop.php");
+                .args(["-S", &address.to_string(), script]);
             php
         })
     }

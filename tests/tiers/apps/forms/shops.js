@@ -6,6 +6,7 @@
 // - A page confirms an order if its URL matches `confirmation` and it shows the order's name.
 // - `refusal` matches the page for a form whose session or basket is gone. `otherPage` is any page of the session.
 // - With `blocksSecondClick`, the application's own script lets a page submit its form only once.
+// - With `ordersAreIdentical`, all orders of a session are the same request with the same cookie.
 
 const oscar = {
   button: "#place-order, #new_shipping_address button[type=submit]",
@@ -146,7 +147,36 @@ const laravel = {
   },
 };
 
+const php = {
+  button: "button",
+  complaint: "The postcode is invalid",
+  confirmation: /main_page=checkout_success/,
+  refusal: /Your basket is empty/,
+  otherPage: "/index.php?main_page=basket",
+  ordersAreIdentical: true,
+
+  // Every customer is a guest, whose first page starts the session.
+  logIn: (page) => php.open(page),
+  logOut: (page) => page.goto("/index.php?main_page=logoff"),
+  open: (page) => page.goto("/index.php?main_page=basket"),
+
+  async fill(page, name) {
+    // The last step has no fields, so a customer who goes Back must return to the basket to order something else.
+    if (!page.url().endsWith("=basket")) await this.open(page);
+
+    await this.fillBasket(page, name, "10115");
+    await follow(page, this.button);
+  },
+
+  mistype: (page) => php.fillBasket(page, "typo", "1o115"),
+
+  async fillBasket(page, name, postcode) {
+    await page.fill("[name=item]", name);
+    await page.fill("[name=postcode]", postcode);
+  },
+};
+
 /** Clicks a link or a button, and waits for the next page. */
 const follow = (page, selector) => Promise.all([page.waitForEvent("load"), page.click(selector)]);
 
-module.exports = { oscar, ihatemoney, redmine, laravel };
+module.exports = { oscar, ihatemoney, redmine, laravel, php };

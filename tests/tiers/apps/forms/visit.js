@@ -15,6 +15,9 @@ const network = new Relay(0, entryUrl);
 const backend = new Relay(Number(backendPort), shopUrl);
 
 class Customer {
+  /** Resolves once the default `key.window` has passed since the last page that answered a form. */
+  #windowEnded;
+
   static async logIn(browser, user) {
     const customer = new Customer();
     customer.context = await browser.newContext({ baseURL: network.url });
@@ -32,6 +35,9 @@ class Customer {
   }
 
   async fill(name) {
+    // The guide states that an identical order within the window is not made.
+    if (shop.ordersAreIdentical) await this.#windowEnded;
+
     this.order = name;
     await shop.fill(this.page, name);
   }
@@ -76,6 +82,7 @@ class Customer {
   /** Runs `action`, and prints the page to which it leads. */
   async #navigate(action) {
     await Promise.all([this.page.waitForEvent("load"), action()]);
+    this.#windowEnded = sleep(11_000);
     console.log(`${this.order}: ${await this.#describePage()}`);
   }
 
@@ -102,7 +109,7 @@ async function visit(browser) {
   const alice = await Customer.logIn(browser, "alice");
   const bob = await Customer.logIn(browser, "bob");
 
-  // The other steps run while this order's window passes.
+  // The other steps run while this order's window passes, which the optional step makes a minute.
   await alice.prepare("bought again");
   await alice.submit();
   const windowEnded = sleep(61_000);
@@ -132,6 +139,10 @@ async function visit(browser) {
 
   await alice.prepare("lost response");
   await loseResponse(alice);
+  await alice.reload();
+
+  await alice.prepare("late reload");
+  await loseResponse(alice);
   await sleep(20_000);
   await alice.reload();
 
@@ -151,13 +162,10 @@ async function visit(browser) {
   await alice.fill("after Back");
   await alice.submit();
 
-  await alice.prepare("crash");
-  await alice.submit(async () => {
-    await backend.hold("POST");
-    backend.stop();
-  });
-  await backend.start();
-  await alice.reload();
+  // This may block Bob's identical forms, but must not block Alice's.
+  await bob.prepare("crash");
+  await crash(bob);
+  await bob.reload();
 
   await windowEnded;
   await alice.prepare("bought again");
@@ -173,6 +181,37 @@ async function loseResponse(customer) {
   network.losesResponses = true;
   await customer.submit();
   network.losesResponses = false;
+}
+
+/** Sends the form, and restarts the shop between its saving the order and answering. */
+async function crash(customer) {
+  await customer.submit(async () => {
+    await backend.hold("POST");
+    backend.stop();
+  });
+  await backend.start();
+}
+
+/** Orders another basket 15 s after the first. */
+async function anotherBasket(browser) {
+  const alice = await Customer.logIn(browser, "alice");
+  await alice.prepare("first basket");
+  await alice.submit();
+
+  await Promise.all([sleep(15_000), alice.prepare("second basket")]);
+  await alice.submit();
+}
+
+/** Meets a crash and reloads. Then orders another basket, once the `retention` that ../forms.rs sets has ended. */
+async function basketAfterCrash(browser) {
+  const alice = await Customer.logIn(browser, "alice");
+  await alice.prepare("first basket");
+  await crash(alice);
+  const retentionEnded = sleep(31_000);
+  await alice.reload();
+
+  await Promise.all([retentionEnded, alice.prepare("second basket")]);
+  await alice.submit();
 }
 
 /** Orders from Oscar, prepares a second order in another tab, goes Back in the first tab, and sends its form again. */
@@ -198,7 +237,7 @@ async function back(browser) {
 
   const browser = await launch();
   try {
-    await { visit, back }[scenario](browser);
+    await { visit, anotherBasket, basketAfterCrash, back }[scenario](browser);
   } finally {
     await browser.close();
   }

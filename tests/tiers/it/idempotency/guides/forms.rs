@@ -1,21 +1,30 @@
 //! The steps of the guide on HTML forms, and the advice in its last table. The `apps` tier has the
 //! same file in front of real applications.
 
-use serde_json::json;
+use std::fs;
+
+use serde_json::{Value, json};
 
 use crate::support::{
     client::Req,
-    forms_guide,
-    proxy::Proxy,
+    encryption::write_key_files,
+    forms_guide, keys,
+    proxy::{Proxy, run_cli_in},
     repo::{code_blocks, read_repo_file},
     report,
     upstream::{Script, Upstream},
 };
 
 const CHECKOUT: &str = "/checkout/preview/";
+const ADD_PRODUCT: &str = "/index.php?main_page=product_info";
+const PLACE_ORDER: &str = "/index.php?main_page=checkout_process";
 
 fn form(session: &str, fields: &str) -> Req {
-    Req::new("POST", CHECKOUT)
+    form_to(CHECKOUT, session, fields)
+}
+
+fn form_to(target: &str, session: &str, fields: &str) -> Req {
+    Req::new("POST", target)
         .header("Cookie", &format!("sessionid={session}"))
         .header("Content-Type", "application/x-www-form-urlencoded")
         .body(fields)
@@ -23,7 +32,7 @@ fn form(session: &str, fields: &str) -> Req {
 
 fn shop() -> Upstream {
     Upstream::start(Script::on_request(|exchange| {
-        if exchange.request.target != CHECKOUT {
+        if exchange.request.method == "GET" {
             return exchange.respond(200, &[], b"");
         }
 
@@ -50,31 +59,143 @@ fn example_file_is_the_printed_one() {
     assert_eq!(file, forms_guide::file());
 }
 
-#[test]
-fn shadow_mode_shows_a_missing_cookie_and_an_equal_token() {
+/// Sends `forms` in shadow mode, and waits until the report has exactly `first_uses` and `repeats`.
+fn expect_trial(file: &str, forms: &[Req], first_uses: u64, repeats: u64) -> Proxy {
     let shop = shop();
-    let proxy = Proxy::with_printed_file(&shop.url(), &forms_guide::file());
-
-    for request in [
-        form("alice", "token=a"),
-        form("bob", "token=b"),
-        form("guest", "token=c").without("Cookie"),
-        form("alice", "token=equal"),
-        form("bob", "token=equal"),
-    ] {
-        proxy.send(&request).assert_unmarked(302);
+    let proxy = Proxy::with_printed_file(&shop.url(), file);
+    for form in forms {
+        proxy.send(form).assert_unmarked(302);
     }
+    assert_eq!(shop.executions_total(), forms.len());
 
-    proxy.wait_until("both mistakes are counted", || {
-        let shadow = &report::route(&proxy, "checkout")["shadow"];
-        shadow["would_execute"] == 3
-            && shadow["would_reject"] == json!({"caller-changed": 1, "caller-unknown": 1})
+    proxy.wait_until("the trial is counted", || {
+        let shadow = shadow_counts(&proxy);
+        let count = |name| shadow[name].as_u64().unwrap();
+        count("would_execute") == first_uses
+            && count("would_replay") + count("would_block") == repeats
     });
-    assert_eq!(shop.executions(CHECKOUT), 5);
+    proxy
+}
+
+fn shadow_counts(proxy: &Proxy) -> Value {
+    report::route(proxy, "checkout")["shadow"].clone()
+}
+
+/// Returns the printed file with the guide's second kind of address.
+fn with_query_condition(file: &str) -> String {
+    let condition = forms_guide::QUERY_CONDITION;
+    assert!(read_repo_file(forms_guide::PAGE).contains(condition));
+
+    file.replace(
+        &format!("{CHECKOUT}\""),
+        &format!("/index.php\"\n{condition}"),
+    )
 }
 
 #[test]
-fn reload_enforces_and_only_the_same_session_gets_the_replay_with_its_cookie() {
+fn check_has_no_warning_for_any_form_of_the_file() {
+    let dir = tempfile::tempdir().unwrap();
+    write_key_files(dir.path());
+
+    let file = forms_guide::enforcing_file();
+    for file in [
+        forms_guide::with_optional_step(&file),
+        with_query_condition(&file),
+        file,
+    ] {
+        fs::write(dir.path().join("oncegate.toml"), file).unwrap();
+        let check = run_cli_in(dir.path(), &["check"]);
+        assert_eq!((check.code, check.stderr.as_str()), (0, ""));
+    }
+}
+
+#[test]
+fn trial_with_two_browsers_prints_the_documented_line() {
+    let orders = [form("alice", "item=1"), form("bob", "item=1")];
+    let proxy = expect_trial(&forms_guide::file(), &orders, 2, 0);
+
+    let documented = code_blocks(forms_guide::PAGE, "console").remove(0);
+    let report = report::report(&proxy, &[]);
+    assert!(
+        report.contains(documented.lines().last().unwrap()),
+        "{report}"
+    );
+}
+
+#[test]
+fn trial_has_no_first_use_with_a_wrong_path_method_or_cookie() {
+    let other_path = form_to("/checkout/", "carol", "");
+    let other_method = Req::new("DELETE", CHECKOUT).header("Cookie", "sessionid=carol");
+    let other_cookie = Req::new("POST", CHECKOUT).header("Cookie", "sid=carol");
+
+    // Counting is asynchronous, so each trial ends with one request that the wrong file does match.
+    for (right, wrong, matched) in [
+        (CHECKOUT, "/checkout/", other_path),
+        ("POST", "DELETE", other_method),
+        ("sessionid", "sid", other_cookie),
+    ] {
+        let file = forms_guide::file().replace(right, wrong);
+        let forms = [form("alice", "item=1"), form("bob", "item=1"), matched];
+        expect_trial(&file, &forms, 1, 0);
+    }
+}
+
+#[test]
+fn trial_has_one_first_use_with_a_shared_or_missing_cookie() {
+    let shared = [form("en", "item=1"), form("en", "item=1")];
+    expect_trial(&forms_guide::file(), &shared, 1, 1);
+
+    let guest = form("", "item=1").without("Cookie");
+    expect_trial(&forms_guide::file(), &[guest, form("bob", "item=1")], 1, 0);
+}
+
+#[test]
+fn trial_has_more_first_uses_if_the_route_is_too_wide() {
+    let forms = [
+        form_to(ADD_PRODUCT, "alice", "item=1"),
+        form_to(ADD_PRODUCT, "bob", "item=1"),
+        form_to(PLACE_ORDER, "alice", "token=a"),
+        form_to(PLACE_ORDER, "bob", "token=b"),
+    ];
+
+    let file = forms_guide::file();
+    expect_trial(&file.replace(CHECKOUT, "/index.php"), &forms, 4, 0);
+    expect_trial(&with_query_condition(&file), &forms, 2, 0);
+}
+
+#[test]
+fn double_click_is_one_first_use_unless_a_field_or_the_query_changes() {
+    let file = forms_guide::file();
+    let click = |query, fields| form_to(&format!("{CHECKOUT}?{query}"), "alice", fields);
+
+    expect_trial(&file, &[click("t=1", "t=1"), click("t=1", "t=1")], 1, 1);
+    expect_trial(&file, &[click("t=1", "t=1"), click("t=1", "t=2")], 2, 0);
+    expect_trial(&file, &[click("t=1", "t=1"), click("t=2", "t=1")], 2, 0);
+}
+
+#[test]
+fn trial_of_the_optional_step_shows_a_token_that_is_not_in_the_body() {
+    let shop = shop();
+    let proxy = Proxy::with_printed_file(&shop.url(), &forms_guide::file());
+    let file = forms_guide::with_optional_step(&forms_guide::file());
+    keys::expect_success(proxy.reload_command(&file, &[]));
+
+    for session in ["alice", "bob"] {
+        let order = form(session, "item=1").header("X-CSRF-Token", session);
+        proxy.send(&order).assert_unmarked(302);
+    }
+    proxy.wait_until("the second order is counted", || {
+        shadow_counts(&proxy)["would_reject"] == json!({"caller-changed": 1})
+    });
+
+    keys::expect_success(proxy.reload_command(&forms_guide::enforcing_file(), &[]));
+    for session in ["alice", "bob"] {
+        proxy.send(&form(session, "item=1")).assert_executed(302);
+    }
+}
+
+#[test]
+fn reload_enforces_and_each_cookie_gets_its_own_replay() {
     let shop = shop();
     let proxy = Proxy::with_printed_file(&shop.url(), &forms_guide::file());
 
@@ -84,42 +205,56 @@ fn reload_enforces_and_only_the_same_session_gets_the_replay_with_its_cookie() {
         "reloaded oncegate.toml\n  route checkout: shadow -> enforce\n  defaults.mode changed\n"
     );
 
-    proxy.send(&form("alice", "token=a")).assert_executed(302);
-    let replay = proxy.send(&form("alice", "token=a"));
-    replay.assert_replayed(302);
-    assert_eq!(replay.header("set-cookie"), Some("order=1"));
-
-    let refusal = proxy.send(&form("bob", "token=a"));
-    assert_eq!(refusal.problem_type(), "caller-changed");
-    assert_eq!(shop.executions(CHECKOUT), 1);
-}
-
-#[test]
-fn without_uniqueness_each_cookie_executes_the_same_form() {
-    let shop = shop();
-    let route = forms_guide::route().replace("key.uniqueness = \"global\"\n", "");
-    let proxy = Proxy::builder(&shop).route(&route).start();
-
-    for session in ["alice", "bob"] {
+    for (session, cookie) in [("alice", "order=1"), ("bob", "order=2")] {
         proxy.send(&form(session, "item=1")).assert_executed(302);
-        proxy.send(&form(session, "item=1")).assert_replayed(302);
+        let replay = proxy.send(&form(session, "item=1"));
+        replay.assert_replayed(302);
+        assert_eq!(replay.header("set-cookie"), Some(cookie));
     }
     assert_eq!(shop.executions(CHECKOUT), 2);
 }
 
 #[test]
-fn authorize_stops_the_replay_after_a_logout() {
+fn optional_step_refuses_a_rewritten_cookie() {
     let shop = shop();
-    let proxy = enforce_with(&shop, &[r#"replay.authorize = "GET /accounts/profile/""#]);
-    let order = form("alice", "token=a");
-    proxy.send(&order).assert_executed(302);
-    proxy.send(&order).assert_replayed(302);
+    let proxy = Proxy::with_printed_file(&shop.url(), &forms_guide::file());
+    let file = forms_guide::with_optional_step(&forms_guide::enforcing_file());
+    keys::expect_success(proxy.reload_command(&file, &[]));
 
-    shop.set_script(Script::on_request(|exchange| {
-        exchange.respond(302, &[("Location", "/login")], b"");
-    }));
-    assert_eq!(proxy.send(&order).problem_type(), "caller-unknown");
+    proxy.send(&form("first", "token=a")).assert_executed(302);
+    proxy.send(&form("first", "token=a")).assert_replayed(302);
+
+    let late_click = proxy.send(&form("rewritten", "token=a"));
+    assert_eq!(late_click.problem_type(), "caller-changed");
     assert_eq!(shop.executions(CHECKOUT), 1);
+}
+
+#[test]
+fn crash_blocks_only_that_customer_until_the_record_is_released() {
+    let shop = Upstream::start(Script::on_request(|exchange| {
+        if exchange.execute() == 1 {
+            return exchange.close();
+        }
+        exchange.respond(302, &[("Location", "/done")], b"");
+    }));
+    let proxy = enforce_with(&shop, &[]);
+
+    let order = form("alice", "item=1");
+    assert_eq!(proxy.send(&order).problem_type(), "outcome-unknown");
+    let refusal = proxy.send(&order);
+    assert_eq!(refusal.problem_type(), "outcome-unknown");
+    proxy.send(&form("bob", "item=1")).assert_executed(302);
+
+    let refusal = refusal.json();
+    let record_id = refusal["record_id"].as_str().unwrap();
+    proxy.wait_log_text(record_id);
+
+    let commands = code_blocks(forms_guide::PAGE, "sh").pop().unwrap();
+    let output = keys::run_shell(&proxy, &commands.replace("RECORD_ID", record_id));
+    keys::expect_success(output);
+
+    proxy.send(&order).assert_executed(302);
+    assert_eq!(shop.executions(CHECKOUT), 3);
 }
 
 #[test]
@@ -145,21 +280,22 @@ fn ignored_fields_may_change_but_multipart_is_refused() {
 #[test]
 fn when_protects_only_the_last_step() {
     let shop = shop();
-    let proxy = enforce_with(&shop, &[r#"when = ["form:action=place_order"]"#]);
+    let file = with_query_condition(&forms_guide::enforcing_file());
+    let proxy = Proxy::with_printed_file(&shop.url(), &file);
 
-    let preview = form("alice", "action=preview");
-    proxy.send(&preview).assert_unmarked(302);
-    proxy.send(&preview).assert_unmarked(302);
+    let product = form_to(ADD_PRODUCT, "alice", "item=1");
+    proxy.send(&product).assert_unmarked(302);
+    proxy.send(&product).assert_unmarked(302);
 
-    let order = form("alice", "action=place_order");
+    let order = form_to(PLACE_ORDER, "alice", "token=a");
     proxy.send(&order).assert_executed(302);
     proxy.send(&order).assert_replayed(302);
-    assert_eq!(shop.executions(CHECKOUT), 3);
+    assert_eq!(shop.executions_total(), 3);
 }
 
 #[test]
 fn confirmation_with_307_is_replayed_only_if_it_is_stored() {
-    for (settings, orders) in [(&[][..], 2), (&["outcome.store = [307]"], 1)] {
+    for (settings, orders) in [(&[][..], 2), (&["outcome.store = [307, 308]"], 1)] {
         let shop = Upstream::start(Script::on_request(|exchange| {
             exchange.execute();
             exchange.respond(307, &[("Location", "/done")], b"");
