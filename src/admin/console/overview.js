@@ -19,7 +19,7 @@ const AFTER_NO_ANSWER = {
 };
 
 /** The console's own views, which replace the report's advice to run a command. */
-const UNKNOWN_VIEW = { href: "#unknown", text: "Review the unknown outcomes" };
+const UNKNOWN_VIEW = { href: "#unknown", text: "Review the requests that may have run" };
 const VIEWS = {
   unresolved: UNKNOWN_VIEW,
   "unknown-outcomes": UNKNOWN_VIEW,
@@ -137,7 +137,7 @@ function counts({ requests, shadow }) {
       row("Released", "other", requests.released),
       row("Unknown", "unknown", requests.unknown),
       row("Cancelled", "other", requests.cancelled),
-      ...rows("Refused", requests.rejected),
+      ...rows("Rejected", requests.rejected),
       row("Without a key", "unprotected", requests.without_key),
     ];
   }
@@ -146,7 +146,7 @@ function counts({ requests, shadow }) {
       row("Would execute", "executed", shadow.would_execute),
       row("Would replay", "repeat", shadow.would_replay),
       row("Would block", "repeat", shadow.would_block),
-      ...rows("Would refuse", shadow.would_reject),
+      ...rows("Would reject", shadow.would_reject),
       ...rows("Reached the API again", shadow.duplicates, () => "error"),
       row("Not observed", "unprotected", shadow.not_observed),
       row("Without a key", "unprotected", shadow.without_key),

@@ -588,7 +588,7 @@ const scenarios = {
 
     const page = await open(browser);
     await signIn(page);
-    await waitForText(page, "Unknown1Refused: outcome-unknown1");
+    await waitForText(page, "Unknown1Rejected: outcome-unknown1");
     await page.locator("#present .finding", { hasText: "1 unknown outcome to resolve" }).locator("[href='#unknown']").waitFor();
 
     // These requests ended before the page was opened.
@@ -597,7 +597,7 @@ const scenarios = {
 
     // `lost` was first used with another body.
     for (const key of [..."abcdefgh", ..."abc", "lost", "lost"]) await send("/pay", "a", key);
-    await waitForText(page, "Executed8Server errors1Replayed3Unknown1Refused: key-reused2Refused: outcome-unknown1");
+    await waitForText(page, "Executed8Server errors1Replayed3Unknown1Rejected: key-reused2Rejected: outcome-unknown1");
     await waitForText(page, "4repeated requests kept from the API3 got a replay1 had no response to replay");
     const colors = [
       await colorOf(page, "Executed", "executed"),
@@ -609,7 +609,7 @@ const scenarios = {
     assert.equal(new Set(colors).size, colors.length);
     assert.equal(await page.getByText("If the API does not answer").count(), 0);
     await waitForText(page, "Without a key1Requests without a key had the header x-idempotency-key");
-    const titles = await page.locator("#overview-page h3").allTextContents();
+    const titles = await page.locator("#routes h3").allTextContents();
     assert.deepEqual(titles, ["create-payment enforce", "create-refund shadow"]);
     await waitForText(page, / · Store: redis · 127\.0\.0\.1:\d+\/0 · namespace oncegate$/);
     assert.ok(!(await page.locator("body").textContent()).includes("_defaults"));
@@ -673,10 +673,10 @@ const scenarios = {
     await signIn(page);
     await waitForText(page, "8 requests are running");
 
-    const facts = (await presentFacts(page)).map((fact) => fact.replace(/\d+ s\./, "… s."));
+    const facts = (await presentFacts(page)).map((fact) => fact.replace(/\d+ (s|min)\./, "…."));
     assert.deepEqual(facts, [
       "The API is down, and 1 request is waiting.",
-      "8 requests are running at the API, the oldest for … s.",
+      "8 requests are running at the API, the oldest for ….",
       "1 unknown outcome to resolve.",
     ]);
     assert.equal(await page.locator("#overview-page .finding.error").count(), 1);
