@@ -94,10 +94,12 @@ fn unmatched_text(counts: &BTreeMap<String, u64>) -> String {
 fn route_text(route: &RouteReport) -> String {
     let mut text = format!("{} ({})", route.name.escape_debug(), route.mode);
 
-    match &route.requests {
-        Some(counts) => text += &counts_text(counts),
-        None => text.push('\n'),
+    let counts: Vec<_> = route.requests.iter().flat_map(count_texts).collect();
+    if !counts.is_empty() {
+        text += &format!(": {}", counts.join(", "));
     }
+    text.push('\n');
+
     if let Some(stats) = &route.shadow {
         text += &predictions_text(stats);
         text += &unevaluated_text(stats);
@@ -117,8 +119,8 @@ fn route_text(route: &RouteReport) -> String {
     text
 }
 
-/// Returns the rest of the route's first line, and a line for each kind of rejection.
-fn counts_text(counts: &Requests) -> String {
+/// Words each count that is not zero.
+fn count_texts(counts: &Requests) -> Vec<String> {
     let totals = [
         ("executed", counts.executed),
         ("with a stored server error", counts.server_errors),
@@ -128,22 +130,16 @@ fn counts_text(counts: &Requests) -> String {
         ("cancelled", counts.cancelled),
         ("without a key", counts.without_key),
     ];
-    let nonzero: Vec<_> = totals
+    let mut texts: Vec<_> = totals
         .iter()
         .filter(|(_label, count)| *count > 0)
         .map(|(label, count)| format!("{count} {label}"))
         .collect();
 
-    let mut text = String::new();
-    if !nonzero.is_empty() {
-        text += &format!(": {}", nonzero.join(", "));
-    }
-    text.push('\n');
-
     for (problem_type, count) in &counts.rejected {
-        text += &format!("  rejected with {problem_type}: {count}\n");
+        texts.push(format!("{count} rejected with {problem_type}"));
     }
-    text
+    texts
 }
 
 fn finding_text(label: &str, finding: &Finding) -> String {

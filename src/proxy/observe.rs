@@ -5,6 +5,7 @@
 
 mod duplicates;
 mod route;
+mod running;
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -20,8 +21,11 @@ use oncegate_core::{
 };
 use parking_lot::Mutex;
 
-use self::duplicates::{RecentExecutions, Started};
 pub(super) use self::route::RouteObservations;
+use self::{
+    duplicates::{RecentExecutions, Started},
+    running::RunningCalls,
+};
 use super::{ConfigSnapshot, request::RequestContext};
 use crate::{
     report::{Finding, INCIDENT_PERIOD, Report, requests},
@@ -37,6 +41,7 @@ pub(super) struct Observations {
     /// Like a route's metrics, these outlast reloads. Requests find them in their snapshot.
     routes: Mutex<HashMap<(RouteName, Mode), Arc<RouteObservations>>>,
     executions: RecentExecutions,
+    pub(super) calls: RunningCalls,
     unmatched: Mutex<UnmatchedPaths>,
     bypassed: Mutex<RecentCount<{ INCIDENT_PERIOD.as_secs() / 60 }>>,
     stored_server_errors: Mutex<RecentCount<60>>,

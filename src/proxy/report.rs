@@ -23,8 +23,8 @@ use crate::{
     upstream::Upstream,
 };
 
-/// Running executions are reported once the oldest has run this long.
-const SLOW_EXECUTION: Duration = Duration::from_secs(5);
+/// Running calls to the upstream are reported once the oldest has run this long.
+const SLOW_CALL: Duration = Duration::from_secs(5);
 
 impl Proxy {
     /// Returns the report, without the problems of the store, which the admin API adds.
@@ -38,7 +38,7 @@ impl Proxy {
             .collect();
 
         let mut running = self.in_flight.running_since();
-        running.extend(self.shadow.in_flight.running_since());
+        running.extend(self.observations.calls.running_since());
 
         let mut report = Report {
             since: timestamp::rfc3339(self.metrics.started_at),
@@ -147,10 +147,10 @@ fn is_idle(route: &RouteReport) -> bool {
         && shadow.is_none_or(|counts| *counts == ShadowStats::default())
 }
 
-/// `running` has the start of each running execution.
+/// `running` has the start of each running call.
 fn running_note(running: &[Instant]) -> Option<Finding> {
     let oldest = running.iter().min()?.elapsed();
-    if oldest < SLOW_EXECUTION {
+    if oldest < SLOW_CALL {
         return None;
     }
 
@@ -176,7 +176,7 @@ fn upstream_notes(upstream: &Upstream, waiters: usize) -> Vec<Finding> {
     }
 
     let results = availability.results();
-    let failed = results
+    let mut failed = results
         .iter()
         .filter(|result| result.needs_attention(&results));
     if !availability.is_outage() {
@@ -192,7 +192,9 @@ fn upstream_notes(upstream: &Upstream, waiters: usize) -> Vec<Finding> {
         1 => "the API is down, and 1 request is waiting".to_owned(),
         count => format!("the API is down, and {count} requests are waiting"),
     };
-    let mut advice: Vec<_> = failed.map(ToString::to_string).collect();
-    advice.push("check the API and `upstream.health_uri`".to_owned());
-    vec![Finding::new("upstream-unreachable", message).remedy(&advice.join("; "))]
+
+    // Every address is down, so one check shows the cause, and `oncegate doctor` has the others.
+    let cause = failed.next().map(|result| format!("{result}; "));
+    let remedy = format!("{}run `oncegate doctor`", cause.unwrap_or_default());
+    vec![Finding::new("upstream-unreachable", message).remedy(&remedy)]
 }

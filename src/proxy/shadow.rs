@@ -41,10 +41,7 @@ use super::{
     body::{Body, MemoryBudget, Upload},
     limits,
     passthrough::{self, ForwardOutcome, ForwardResult},
-    protect::{
-        identify::{self, Identified, from_request, with_forward_auth},
-        inflight::InFlightTable,
-    },
+    protect::identify::{self, Identified, from_request, with_forward_auth},
     reply::problem::cause,
     request::{self, InboundHead, RequestContext, key_forwarding},
 };
@@ -64,8 +61,6 @@ pub(super) struct ShadowState {
     /// The memory budget for bodies that must be buffered to compute their fingerprint. It is
     /// separate from the main budget so that enforcing routes are unaffected.
     memory: MemoryBudget,
-    /// The observed requests that the upstream has not answered yet. Only the report reads it.
-    pub(super) in_flight: Arc<InFlightTable>,
 }
 
 impl ShadowState {
@@ -73,7 +68,6 @@ impl ShadowState {
         Self {
             permits: Arc::new(Semaphore::new(MAX_OBSERVED_REQUESTS)),
             memory: MemoryBudget::new(body_memory / MEMORY_DIVISOR),
-            in_flight: Arc::default(),
         }
     }
 

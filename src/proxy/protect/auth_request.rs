@@ -200,6 +200,7 @@ pub(super) async fn send(
     needs_body: impl Fn(StatusCode) -> bool,
 ) -> Result<AuthResponse, AuthError> {
     let response_timeout = context.config.upstream.settings().response_timeout;
+    let _running = context.proxy.observations.calls.start();
     let request = Box::new(Request::from_parts(head, body::full(Bytes::new())));
     let call = call_upstream(context, route, destination, request, body_limit, needs_body);
 

@@ -184,7 +184,7 @@ pub(crate) struct InFlightTable {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ClaimKind {
+pub(super) enum ClaimKind {
     /// The store had no record. Registration fails if a local execution still holds a claim on the
     /// key.
     New,
@@ -199,7 +199,7 @@ impl InFlightTable {
     /// Returns `None` if `kind` is `New` although a local execution still holds a claim. The store
     /// may then have lost that execution's record, so the new claim must not be used: it could
     /// execute the operation twice.
-    pub(crate) fn register(
+    pub(super) fn register(
         self: &Arc<Self>,
         record_id: RecordId,
         kind: ClaimKind,
@@ -322,7 +322,7 @@ impl InFlightTable {
 /// the record's waiters.
 #[derive(Debug)]
 #[must_use]
-pub(crate) struct InFlightGuard {
+pub(super) struct InFlightGuard {
     table: Arc<InFlightTable>,
     record_id: RecordId,
     state: Arc<InFlightState>,

@@ -12,7 +12,7 @@ use crate::{
     },
 };
 
-/// `running` is the number of executions that have not ended.
+/// `running` is the number of calls to the upstream that have not ended.
 pub(super) fn summarize(
     routes: &[RouteReport],
     running: usize,

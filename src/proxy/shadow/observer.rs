@@ -22,7 +22,6 @@ use crate::{
     proxy::{
         ConfigSnapshot, Proxy,
         observe::ObservedRequest,
-        protect::inflight::ClaimKind,
         random::random_token,
         reply::problem::cause,
         request::{self, InboundHead},
@@ -86,11 +85,9 @@ impl Observer {
             return;
         };
 
-        // Shadow mode forwards a repeat too, and only a takeover is listed beside its original.
-        let in_flight = &self.proxy.shadow.in_flight;
-        let running = in_flight.register(claim.id, ClaimKind::Takeover);
+        let call = self.proxy.observations.calls.start();
         let forwarded = forwarded.await.unwrap_or(Forwarded::DROPPED);
-        drop(running);
+        drop(call);
 
         let prediction = match claimed {
             ClaimResult::Won => {

@@ -28,6 +28,10 @@ fn hanging_executions_are_counted_after_five_seconds_with_or_without_their_clien
     let proxy = Proxy::builder(&upstream)
         .route("name = 'form'\npath = '/form'\nkey.sources = ['request-hash']")
         .route("name = 'watched'\npath = '/watched'\nmode = 'shadow'")
+        .route(
+            "name = 'lookup'\npath = '/lookup'\nscope = ['forward-auth']\n\
+             forward_auth = { request = 'GET /me', identity = 'json:/absent' }",
+        )
         .start();
 
     let mut h2 = H2Client::connect(proxy.address());
@@ -35,22 +39,23 @@ fn hanging_executions_are_counted_after_five_seconds_with_or_without_their_clien
     let closed = Req::pay("closed").begin(proxy.address());
     let shadowed = Req::post("/watched").auth("a").key("twice");
     let form = Req::post("/form").auth("a");
-    let _waiting = [&Req::pay("waiting"), &form, &shadowed, &shadowed]
+    let lookup = Req::post("/lookup").auth("a").key("k");
+    let _waiting = [&Req::pay("waiting"), &form, &lookup, &shadowed, &shadowed]
         .map(|request| request.begin(proxy.address()));
-    latch.wait_for_waiters(6);
+    latch.wait_for_waiters(7);
     H2Client::reset(&mut reset, h2::Reason::CANCEL);
     drop(closed);
 
     // An age below five seconds would show that the line came too early.
     let line = wait_for_running(&proxy);
-    let pattern = r"^  warning: 6 requests are running at the API, the oldest for ([5-9]|\d\d) s$";
+    let pattern = r"^  warning: 7 requests are running at the API, the oldest for ([5-9]|\d\d) s$";
     assert!(Regex::new(pattern).unwrap().is_match(&line), "{line}");
 
     latch.open();
-    upstream.wait_executions(6);
     proxy.wait_until("nothing is running", || {
         report::fetch(&proxy)["notes"] == json!([])
     });
+    assert_eq!(upstream.requests().len(), 7);
 }
 
 #[test]

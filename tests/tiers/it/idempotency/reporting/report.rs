@@ -64,9 +64,8 @@ fn every_route_is_listed_with_its_requests_and_guarantee() {
     let expected = "
   note: the `memory:` store loses all records when oncegate exits
     correct this before you go live
-pay (enforce): 1 executed, 1 replayed, 1 without a key
-  rejected with key-invalid: 1
-  rejected with key-missing: 1
+pay (enforce): 1 executed, 1 replayed, 1 without a key, 1 rejected with key-invalid, 1 rejected \
+with key-missing
 mail (enforce): 1 executed, 1 without a key
   if the API does not answer: a retry executes again";
     assert!(text.contains(expected), "{text}");
