@@ -8,3 +8,4 @@ mod example_configs;
 mod layering;
 #[cfg(not(feature = "failpoints"))]
 mod no_failpoints;
+mod payment_files;

@@ -21,7 +21,7 @@ const CLI_REFERENCE: &str = "docs/reference/cli.md";
 const HTTP_REFERENCE: &str = "docs/reference/http.md";
 const TROUBLESHOOTING: &str = "docs/troubleshooting.md";
 
-fn pages() -> Vec<String> {
+pub(super) fn pages() -> Vec<String> {
     let mut pages = list_files("docs", "md");
     pages.extend(
         [
