@@ -18,6 +18,7 @@ use crate::support::{
     port::ReservedPort,
     postgres::PostgresServer,
     proxy::{binary, without_settings},
+    redis::RedisServer,
     repo::{code_blocks, read_repo_file, repo_root},
     upstream::{Script, Upstream},
 };
@@ -164,8 +165,6 @@ impl Terminal {
                         self.expect(command, expected);
                     }
                 }
-                // This is output that only some readers get. It has a test of its own.
-                ("text", _) => {}
                 (language, _) => {
                     panic!("a reader would have to apply this {language} block by hand:\n{block}")
                 }
@@ -280,6 +279,18 @@ fn tutorial_enforces_its_route_with_its_final_hash_key() {
          -- ./pay alice $(uuid) A-4",
     );
     terminal.expect_payments(5);
+}
+
+#[test]
+fn tutorial_prints_the_same_on_redis() {
+    let redis = RedisServer::start();
+    let store = format!("\n[store]\nurl = \"{}\"\n", redis.url());
+
+    let mut terminal = Terminal::open();
+    terminal.follow(&read_repo_file("docs/tutorial.md").replace("\n[store]\n", &store));
+
+    terminal.expect_payments(4);
+    assert_eq!(redis.record_keys().len(), 2);
 }
 
 #[test]
