@@ -16,6 +16,7 @@ Environment: HOST and PORT set the listen address (default 127.0.0.1:9000). LEDG
 payments across restarts.
 """
 
+import contextlib
 import json
 import os
 import threading
@@ -47,6 +48,11 @@ def create_payment(amount, order):
 class Payments(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
     server_version = "legacy-api"
+
+    def handle(self):
+        # A client that closes a connection with unread data, as `oncegate doctor` does, needs no traceback.
+        with contextlib.suppress(ConnectionResetError):
+            super().handle()
 
     def do_POST(self):
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
