@@ -124,7 +124,7 @@ impl Demo<'_> {
 
         let response = payment.send().await?;
         self.check(&Step {
-            action: "Reuse the key to pay 99.00",
+            action: "Reuse the key for another payment",
             payments: &[&payment],
             response: response.to_string(),
             is_expected_response: response.summary == "422 key-reused",
@@ -204,7 +204,7 @@ impl Demo<'_> {
         self.check(&Step {
             action: "Pay 3 orders while the API restarts",
             payments: &payments.each_ref(),
-            response: format!("{executed} x 201 executed, after a wait"),
+            response: format!("{executed} x 201 executed, once it is back"),
             is_expected_response: executed == payments.len(),
             expected_charges: 1,
             note: "none failed",
@@ -226,7 +226,7 @@ impl Demo<'_> {
             response: first.to_string(),
             is_expected_response: first.summary == "502 outcome-unknown",
             expected_charges: 1,
-            note: "held for review",
+            note: "a person must check",
         });
 
         let retry = payment.send().await?;
