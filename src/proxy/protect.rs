@@ -41,7 +41,7 @@ use super::{
     error::{ProxyError, problem_reply},
     passthrough::{self, ForwardResult, OnDisconnect},
     reply::{IdempotencyStatus, Reply, problem::Problem},
-    request::RequestContext,
+    request::{RequestContext, request_head},
 };
 use crate::{
     store::StoreError,
@@ -64,7 +64,6 @@ pub(super) async fn protect(
     access: &mut AccessLog,
 ) -> Result<Reply, ProxyError> {
     let upstream = &context.config.upstream;
-    let policy = &route.policy;
     let mut wait = WaitState::Direct;
 
     let caller = loop {
@@ -80,11 +79,15 @@ pub(super) async fn protect(
                     wait_to_identify(context, route, key, upload, &mut parsed, wait, access);
                 wait = Box::pin(waiting).await?;
             }
-            Err(cause) if context.cancel.forwards_unidentified(policy, key, &cause) => {
+            Err(cause) => {
+                let head = request_head(&context.inbound);
+                if !route.forwards_unidentified(&head, context.cancel, key, &cause) {
+                    return Err(context.cancel.on_unidentified(cause).into());
+                }
+
                 let forwarding = forward_without_caller(context, route, upload, parsed, access);
                 return Box::pin(forwarding).await;
             }
-            Err(cause) => return Err(context.cancel.on_unidentified(cause).into()),
         }
     };
 

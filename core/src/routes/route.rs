@@ -11,9 +11,9 @@ use super::{
     template::Case,
 };
 use crate::idempotency::{
-    Admission, FieldSource, Fields, Fingerprint, IdempotencyKey, InvalidRequest, Message,
-    PassthroughReason, Policy, Rejection, RequestHead, RouteName,
-    identity::stamp::Insertion,
+    Admission, CancelHeader, FieldSource, Fields, Fingerprint, IdempotencyKey, InvalidRequest,
+    Message, PassthroughReason, Policy, Rejection, RequestHead, RouteName,
+    identity::{key_lookup::leaves_hash_absent, stamp::Insertion},
     policy::{Mode, ReferenceSource, condition::Condition, probe_plan::Placeholder},
     protocol::decide,
 };
@@ -224,6 +224,25 @@ impl Route {
             | Admission::Shadow(Err(_))
             | Admission::NeedsBody => admission,
         }
+    }
+
+    /// Returns whether a request that was admitted with `key` is forwarded unprotected after all,
+    /// because its caller could not be identified for this `cause`. A cancellation never is.
+    pub fn forwards_unidentified(
+        &self,
+        head: &RequestHead<'_>,
+        cancel: CancelHeader,
+        key: &IdempotencyKey,
+        cause: &Rejection,
+    ) -> bool {
+        // Routing took this request for protected, and so has not tried the other reading of `%2F`.
+        // That route might have found a real key.
+        let has_other_reading = path::canonical_with_encoded_slashes(head.target).is_some();
+
+        key.is_request_hash()
+            && leaves_hash_absent(&self.policy.key, cause)
+            && cancel == CancelHeader::Absent
+            && !has_other_reading
     }
 
     /// Ties `key` to the canonical form of `path`, for a route with `key.per_path`.

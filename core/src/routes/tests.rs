@@ -7,7 +7,7 @@ use super::{
     samples::{route, table},
     *,
 };
-use crate::idempotency::{HashKey, policy::KeySource};
+use crate::idempotency::{CancelHeader, HashKey, IdempotencyKey, policy::KeySource};
 
 impl Route {
     fn host(mut self, host: &str) -> Self {
@@ -447,5 +447,33 @@ fn encoded_slash_goes_to_the_route_that_does_more() {
 
         let name = &*table.admit(&head, None).route.name.0;
         assert_eq!(name, expected, "{order_mode:?} {catch_all_mode:?}");
+    }
+}
+
+#[test]
+fn only_a_plain_request_with_a_hash_is_forwarded_without_a_caller() {
+    use CancelHeader::{Absent, Valid};
+    use Rejection::{CallerUnknown, Draining};
+
+    let pay = route("pay", "/{*rest}", POST);
+    let hash = IdempotencyKey::request_hash(&[0; 32]);
+    let sent = IdempotencyKey::parse(b"k1", &pay.policy.key).unwrap();
+
+    for (target, cancel, key, cause, expected) in [
+        ("/a", Absent, &hash, CallerUnknown, true),
+        ("/a", Absent, &hash, Draining, false),
+        ("/a", Absent, &sent, CallerUnknown, false),
+        ("/a", Valid, &hash, CallerUnknown, false),
+        ("/a%2Fb", Absent, &hash, CallerUnknown, false),
+    ] {
+        let head = RequestHead {
+            method: &Method::POST,
+            authority: "a",
+            target,
+            headers: &HeaderMap::new(),
+        };
+
+        let is_forwarded = pay.forwards_unidentified(&head, cancel, key, &cause);
+        assert_eq!(is_forwarded, expected, "{target} {cancel:?} {cause:?}");
     }
 }

@@ -284,7 +284,8 @@ impl<'s> Explainer<'s, '_> {
         credentials: &VerifiedIdentity,
     ) -> Result<Operation, EarlyEnd> {
         let request = self.request;
-        let policy = &self.route.policy;
+        let route = self.route;
+        let policy = &route.policy;
         let head = request.head();
 
         let identified = derive_id::caller_and_id(
@@ -297,7 +298,7 @@ impl<'s> Explainer<'s, '_> {
         );
         let (caller, record_id) = match identified.map_err(Rejection::from) {
             Ok(identified) => identified,
-            Err(cause) if request.cancel.forwards_unidentified(policy, key, &cause) => {
+            Err(cause) if route.forwards_unidentified(&head, request.cancel, key, &cause) => {
                 let reason = describe_passthrough(PassthroughReason::NoCaller, policy);
                 return Err(EarlyEnd::PassedThrough { reason });
             }

@@ -212,7 +212,11 @@ impl Observer {
 
         // An unidentified caller matters only now that the request is known to have a key.
         let unidentified = |cause| {
-            if CancelHeader::Absent.forwards_unidentified(&self.route.policy, &key, &cause) {
+            let head = request::request_head(&self.inbound);
+            if self
+                .route
+                .forwards_unidentified(&head, CancelHeader::Absent, &key, &cause)
+            {
                 NoClaim::NoKey
             } else {
                 NoClaim::Rejected(cause)

@@ -13,7 +13,7 @@
 //!
 //! 1. `take` reads the header, before the request is routed.
 //! 2. `admit` rejects a cancellation that would be forwarded without protection.
-//! 3. `forwards_unidentified` and `on_unidentified` apply if the caller cannot be identified.
+//! 3. `on_unidentified` chooses the error if the caller cannot be identified.
 //! 4. `intent` checks the route's settings, the key and the caller.
 //!
 //! [`StoredResponse::cancellation`]: crate::idempotency::StoredResponse::cancellation
@@ -25,7 +25,7 @@ use super::{
     rejection::{CancelRejection, Rejection},
 };
 use crate::idempotency::{
-    identity::{caller::Caller, key::IdempotencyKey, key_lookup::leaves_hash_absent},
+    identity::{caller::Caller, key::IdempotencyKey},
     message::request::{is_same_name, remove_headers, trim_ows},
     policy::{
         Anonymous, Mode, OnStoreDown, Policy, ScopeSource, Uniqueness, risk::first_unsafe_release,
@@ -113,17 +113,6 @@ impl CancelHeader {
             }
         };
         Admission::Reject(refusal.into())
-    }
-
-    /// Returns whether a request is forwarded unprotected after all, because its caller could not
-    /// be identified for this `cause`. A cancellation never is.
-    pub fn forwards_unidentified(
-        self,
-        policy: &Policy,
-        key: &IdempotencyKey,
-        cause: &Rejection,
-    ) -> bool {
-        self == Self::Absent && key.is_request_hash() && leaves_hash_absent(&policy.key, cause)
     }
 
     /// Adjusts the `rejection` of a request whose caller could not be identified.
@@ -486,23 +475,5 @@ mod tests {
             CancelHeader::Absent.intent(&policy, &key(), &alice),
             Ok(Intent::Execute)
         );
-    }
-
-    #[test]
-    fn only_a_hash_that_is_no_cancellation_is_forwarded_without_a_caller() {
-        let policy = samples::policy();
-        let hash = IdempotencyKey::request_hash(&[0; 32]);
-        let sent = IdempotencyKey::parse(b"k1", &policy.key).unwrap();
-
-        for (header, key, cause, expected) in [
-            (CancelHeader::Absent, &hash, Rejection::CallerUnknown, true),
-            (CancelHeader::Absent, &hash, Rejection::Draining, false),
-            (CancelHeader::Absent, &sent, Rejection::CallerUnknown, false),
-            (CancelHeader::Valid, &hash, Rejection::CallerUnknown, false),
-            (CancelHeader::Invalid, &hash, Rejection::SplitCookie, false),
-        ] {
-            let is_forwarded = header.forwards_unidentified(&policy, key, &cause);
-            assert_eq!(is_forwarded, expected, "{header:?} {cause:?}");
-        }
     }
 }

@@ -273,3 +273,19 @@ fn shadow_mode_tells_a_guest_from_a_user_who_is_logged_out() {
         assert_eq!(upstream.executions_total(), 1);
     }
 }
+
+#[test]
+fn encoded_slash_cannot_take_a_real_key_to_a_route_that_finds_no_caller() {
+    let upstream = api_with_lookup(200, r#"{"id": "guest"}"#);
+    let proxy = Proxy::builder(&upstream)
+        .route("name = 'refund'\npath = '/pay/{id}/refunds'\nscope = []")
+        .route(&format!(
+            "name = 'rest'\npath = '/{{*rest}}'\n{HASH}\n{LOOKUP}"
+        ))
+        .start();
+
+    let response = proxy.send(&Req::post("/pay/a%2Fb/refunds").key("k1"));
+
+    assert_eq!(response.problem_type(), "caller-unknown");
+    assert_eq!(upstream.executions_total(), 0);
+}
