@@ -192,7 +192,7 @@ fn check_caller_headers(rules: &Rules, sink: &mut Sink) {
 }
 
 /// Returns whether `source` identifies one user, unlike an API key that several users may share.
-/// Caller tags depend on the result, so it must not change. See `docs/upgrading.md`.
+/// Caller tags depend on the result, so it is frozen. See `docs/upgrading.md`.
 fn identifies_user(source: &ScopeSource) -> bool {
     match source {
         ScopeSource::Header(_) | ScopeSource::Query(_) => false,
@@ -227,5 +227,21 @@ fn choose_caller_headers(rules: &Rules, key: &KeyRules) -> CallerHeaders {
         include: distinct_values(&rules.caller_headers.include),
         exclude,
         compares_cookies,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `tests/tiers/it/store/frozen.rs` pins the other sources, which need no keys to configure.
+    #[test]
+    fn verified_sources_still_identify_a_user() {
+        for source in [ScopeSource::Jwt("sub".to_owned()), ScopeSource::ClientCert] {
+            assert!(
+                identifies_user(&source),
+                "{source}: this changes caller tags; see \"Frozen values\" in docs/upgrading.md"
+            );
+        }
     }
 }

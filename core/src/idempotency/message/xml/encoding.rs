@@ -15,7 +15,8 @@ use crate::idempotency::message::{
     ExtractError::{self, Encoded, Malformed, OtherFormat, TooLarge},
 };
 
-/// The largest document that is converted from ISO-8859-1, which copies it.
+/// The largest document that is converted from ISO-8859-1, which copies it. Frozen: see
+/// `docs/upgrading.md`.
 pub(super) const MAX_CONVERTED_BYTES: usize = 4 << 20;
 
 /// The XML declaration must end within this many bytes. Frozen: see `docs/upgrading.md`.
