@@ -47,14 +47,6 @@ pub(crate) struct Report {
     pub(crate) unmatched: BTreeMap<String, u64>,
 }
 
-impl Report {
-    /// Returns the number of problems of the instance and its routes.
-    pub(crate) fn problem_count(&self) -> usize {
-        let of_routes: usize = self.routes.iter().map(|route| route.problems.len()).sum();
-        self.problems.len() + of_routes
-    }
-}
-
 /// The recent answers of all routes, grouped and worded for people. The wording may change.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub(crate) struct Summary {

@@ -45,8 +45,10 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
         Format::Json => output::print_json(&json!(report)),
     };
 
-    if args.check && report.problem_count() > 0 {
-        let problems = output::pluralize(report.problem_count(), "problem");
+    let concerns = report.summary.present.iter();
+    let problem_count = concerns.filter(|concern| concern.is_problem).count();
+    if args.check && problem_count > 0 {
+        let problems = output::pluralize(problem_count, "problem");
         return Err(CliError::failed(format!("{problems} found")));
     }
     Ok(printed)

@@ -54,8 +54,13 @@ impl Proxy {
     }
 
     fn general_notes(&self, config: &ConfigSnapshot, running: &[Instant]) -> Vec<Finding> {
-        let mut notes = upstream_notes(&config.upstream, self.in_flight.waiters());
-        notes.extend(running_note(running));
+        let waiters = self.in_flight.waiters();
+        let mut notes = upstream_notes(&config.upstream, waiters);
+
+        // The note about an outage already counts the waiters.
+        let availability = config.upstream.availability();
+        let is_outage = availability.is_some_and(|availability| availability.is_outage());
+        notes.extend(running_note(running, if is_outage { 0 } else { waiters }));
 
         if config.routes.is_all_off() {
             notes.push(Finding::new("all-off", ALL_OFF).remedy(ALL_OFF_REMEDY));
@@ -148,17 +153,20 @@ fn is_idle(route: &RouteReport) -> bool {
 }
 
 /// `running` has the start of each running call.
-fn running_note(running: &[Instant]) -> Option<Finding> {
+fn running_note(running: &[Instant], waiters: usize) -> Option<Finding> {
     let oldest = running.iter().min()?.elapsed();
     if oldest < SLOW_CALL {
         return None;
     }
 
     let age = summary::duration_text(oldest);
-    let message = match running.len() {
+    let mut message = match running.len() {
         1 => format!("1 request has been running at the API for {age}"),
         count => format!("{count} requests are running at the API, the oldest for {age}"),
     };
+    if waiters > 0 {
+        message += &format!("; {waiters} more waiting");
+    }
     Some(Finding::new("still-running", message))
 }
 

@@ -53,8 +53,8 @@ impl CheckAnswer {
     pub(crate) fn remedy(&self) -> &'static str {
         match self {
             Self::Slow => {
-                "choose a cheaper path for `upstream.health_uri`, because a slow check notices an \
-                 outage late"
+                "check that the API responds at all; if it does, choose a cheaper path for \
+                 `upstream.health_uri`"
             }
             Self::Status(status) if !status.is_server_error() => {
                 "only a 2xx shows that the check would notice an outage: correct \

@@ -59,6 +59,27 @@ fn hanging_executions_are_counted_after_five_seconds_with_or_without_their_clien
 }
 
 #[test]
+fn retries_that_wait_for_a_hanging_execution_are_counted() {
+    let (upstream, latch) = Upstream::with_latch();
+    let proxy = Proxy::builder(&upstream)
+        .defaults("in_flight = 'wait'")
+        .defaults("wait_timeout = '60s'")
+        .start();
+
+    let mut clients = [(); 3].map(|()| Req::pay("k").begin(proxy.address()));
+    proxy.wait_for_waiters(2);
+
+    let line = wait_for_running(&proxy);
+    assert!(line.ends_with("; 2 more waiting"), "{line}");
+
+    latch.open();
+    for client in &mut clients {
+        assert_eq!(client.response().status, 201);
+    }
+    assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
 fn double_clicks_are_kept_from_the_api_and_are_no_failures() {
     let (upstream, latch) = Upstream::with_latch();
     let proxy = Proxy::builder(&upstream).start();
