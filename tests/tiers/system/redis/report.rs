@@ -79,7 +79,7 @@ fn outage_gives_the_reason_of_readyz_and_counts_bypasses() {
     let text = wait_for_problems(&proxy, &["store-unavailable", "bypassed"]);
     assert!(text.contains("problem: 2 requests bypassed"), "{text}");
     proxy.wait_until("they are listed as unprotected", || {
-        let row = "had a key:\n     2  _defaults  the store is unreachable  last ";
+        let row = "Not protected:\n     2  _defaults  the store is unreachable  last ";
         proxy.report(&[]).stdout.contains(row)
     });
     assert_eq!(upstream.executions("k"), 2);
