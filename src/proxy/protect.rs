@@ -206,6 +206,7 @@ async fn bypass(operation: &Operation<'_>, access: &mut AccessLog) -> Result<Rep
     forward_unclaimed(context, body, RequestOutcome::Bypassed, access).await
 }
 
+/// Sends a buffered request that has no claim, and returns the response without storing it.
 async fn forward_unclaimed(
     context: &RequestContext,
     body: Bytes,

@@ -219,6 +219,8 @@ pub(crate) async fn respond(
     }
 
     access.outcome = reply.outcome;
+
+    // A hash that has turned out to have no caller is answered like any request without a key.
     if needs_idempotency_status && reply.outcome != RequestOutcome::Passthrough {
         add_idempotency_status(&mut reply, &context.inbound.parts, access);
     }

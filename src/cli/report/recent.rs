@@ -4,6 +4,15 @@ use super::finding_text;
 use crate::report::{Concern, Repeats, Summary, SummaryRow};
 
 pub(super) fn render(summary: &Summary) -> String {
+    let present: String = summary.present.iter().map(concern_text).collect();
+    let answers = answers_text(summary);
+
+    let has_both = !present.is_empty() && !answers.is_empty();
+    let separator = if has_both { "\n" } else { "" };
+    format!("{}\n{present}{separator}{answers}", summary.headline)
+}
+
+fn answers_text(summary: &Summary) -> String {
     let mut text = repeats_text(&summary.repeats);
 
     if !summary.others.is_empty() {
@@ -20,12 +29,7 @@ pub(super) fn render(summary: &Summary) -> String {
         let route = prediction.route.escape_debug();
         text += &format!("Enforcing {route} {}\n", prediction.text);
     }
-
-    let mut present: String = summary.present.iter().map(concern_text).collect();
-    if !present.is_empty() && !text.is_empty() {
-        present.push('\n');
-    }
-    format!("{}\n{present}{text}", summary.headline)
+    text
 }
 
 fn concern_text(concern: &Concern) -> String {
