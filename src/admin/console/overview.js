@@ -52,7 +52,10 @@ export async function refreshOverview() {
     byId("recent").replaceChildren(...recentAnswers(report));
     showUnknownCount(report.unknown_records);
     showInstance(overview);
-    showRoutes(report.routes.filter((route) => route.listed), overview.configuration.routes);
+    showRoutes(
+      report.routes.filter((route) => route.listed),
+      overview.configuration.routes,
+    );
   } catch (error) {
     failure = `${error.message} The figures below are out of date.`;
     for (const id of ["headline", "present", "recent", "notes"]) byId(id).replaceChildren();

@@ -8,24 +8,15 @@ import { findRecord } from "./api.js";
 import { byId, countRecords } from "./dom.js";
 import { RECORD_PREFIX, isResolvable, showDetails } from "./record.js";
 import { confirmResolution } from "./resolve.js";
-import {
-  isRecordId,
-  listWarning,
-  matchingPages,
-  parseList,
-  pastedList,
-  unreadableWarning,
-} from "./search.js";
+import { isRecordId, listWarning, matchingPages, parseList, pastedList, unreadableWarning } from "./search.js";
 import { addRows, listedRecords, removeRows } from "./table.js";
 
 /** No further page is loaded once this many records match. */
 const ROW_LIMIT = 1000;
 const SEARCH_DELAY_MS = 200;
 
-const NO_RECORD =
-  "A refused request leaves no record, and a record may have been released or have expired.";
-const WHAT_IS_SEARCHED =
-  "Only references and IDs are searched. A route's “reference” setting chooses its references.";
+const NO_RECORD = "A refused request leaves no record, and a record may have been released or have expired.";
+const WHAT_IS_SEARCHED = "Only references and IDs are searched. A route's “reference” setting chooses its references.";
 const LOOK_UNDER_ALL = "Other records are under All.";
 const LIST_HINT =
   "A list matches whole references. To find a part or a request ID, remove the double quotes. " +

@@ -10,8 +10,7 @@ const RECORD_CHANGED =
   "Your verdict was not applied, because the record changed after you listed it. " +
   "A response may have arrived, or another operator may have resolved it; see the audit log.";
 
-const NEEDS_RESPONSE =
-  "The API answered with a 4xx. Enter the response that retries should get instead.";
+const NEEDS_RESPONSE = "The API answered with a 4xx. Enter the response that retries should get instead.";
 
 const dialog = byId("resolve");
 const fields = byId("resolve-fields");
@@ -101,8 +100,7 @@ function consequence(executed, status, body) {
   const content = body ? "the body below" : "an empty body";
   const reply = status ? `status ${status} with ${content}` : "the error response-not-stored";
   return (
-    `Retries will not reach your API. They will get ${reply}. ` +
-    "If an operation did not run, it will stay undone."
+    `Retries will not reach your API. They will get ${reply}. ` + "If an operation did not run, it will stay undone."
   );
 }
 
@@ -210,8 +208,7 @@ async function checkReferences(records) {
 
   const names = shared.map(displayName).join(", ");
   const refusal =
-    `Another caller has a record with the same reference. ${warning} ` +
-    `Check whose operation this is: ${names}`;
+    `Another caller has a record with the same reference. ${warning} ` + `Check whose operation this is: ${names}`;
   return { refusal };
 }
 

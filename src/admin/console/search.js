@@ -115,10 +115,7 @@ export function listWarning(list, records) {
 
   const ambiguous = [...list].filter((value) => matchCounts.get(value) > 1);
   const unmatched = [...list].filter((value) => !matchCounts.has(value));
-  return (
-    nameValues("Several records match", ambiguous) +
-    nameValues("No record in this view matches", unmatched)
-  );
+  return nameValues("Several records match", ambiguous) + nameValues("No record in this view matches", unmatched);
 }
 
 /** Returns a sentence that starts with `label` and names `values`, or "" if there are none. */

@@ -11,15 +11,7 @@ import {
   routeLabel,
   untrusted,
 } from "./dom.js";
-import {
-  displayName,
-  isResolvable,
-  recordUrl,
-  referenceValues,
-  references,
-  shortId,
-  stateBadge,
-} from "./record.js";
+import { displayName, isResolvable, recordUrl, referenceValues, references, shortId, stateBadge } from "./record.js";
 import { confirmResolution } from "./resolve.js";
 import { copiedList } from "./search.js";
 
@@ -155,9 +147,5 @@ byId("copy").addEventListener("click", ({ target }) => {
   byId("copied").textContent = isCopied ? message : "The browser did not allow the page to copy.";
 });
 
-byId("selected-executed").addEventListener("click", () =>
-  confirmResolution(selectedRecords(), true),
-);
-byId("selected-not-executed").addEventListener("click", () =>
-  confirmResolution(selectedRecords(), false),
-);
+byId("selected-executed").addEventListener("click", () => confirmResolution(selectedRecords(), true));
+byId("selected-not-executed").addEventListener("click", () => confirmResolution(selectedRecords(), false));
