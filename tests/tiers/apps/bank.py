@@ -1,8 +1,8 @@
 """An ordinary Django REST Framework API on PostgreSQL, without any idempotency handling. Run it with gunicorn.
 
-    POST /transfers                  creates a transfer; `reference` is optional and not unique
-    GET  /transfers?reference=TEXT   lists the caller's transfers from the table
-    GET  /search?reference=TEXT      lists those that a background job has indexed, which a crash can prevent
+POST /transfers                  creates a transfer; `reference` is optional and not unique
+GET  /transfers?reference=TEXT   lists the caller's transfers from the table
+GET  /search?reference=TEXT      lists those that a background job has indexed, which a crash can prevent
 """
 
 import os
