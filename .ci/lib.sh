@@ -42,6 +42,12 @@ as_root() {
 # Load tests and benchmarks open thousands of sockets.
 raise_file_limit() { ulimit -Sn "$(ulimit -Hn)" 2>/dev/null || true; }
 
+# Makes a signal run the EXIT trap with a failure, so that an interrupted run is never reported as a success.
+fail_on_signals() {
+    trap 'exit 130' INT
+    trap 'exit 143' TERM HUP
+}
+
 require_cargo() { has cargo || fail "cargo is not installed; get the Rust toolchain from https://rustup.rs"; }
 
 # Prints the absolute path of Cargo's target directory.
@@ -147,4 +153,17 @@ require_node_packages() {
     cp "$project/package.json" "$lock" "$dir"
     (cd "$dir" && npm ci --ignore-scripts --no-audit --no-fund --loglevel error)
     cp "$lock" "$dir/installed-lock.json"
+}
+
+# ---- conda-forge
+
+# conda_install DIR PACKAGE=VERSION...: installs the packages in DIR with micromamba, without their dependencies.
+conda_install() {
+    local dir=$1
+    shift
+
+    log "installing $* from conda-forge"
+    micromamba create --quiet --yes --no-deps --prefix "$dir" --channel conda-forge "$@"
+    # Bash may remember another program of the same name.
+    hash -r
 }
