@@ -9,9 +9,10 @@ use crate::{
     support::{
         client::{HOST, Req},
         example_api::start_example_api,
+        forms_guide,
         http1::Address,
         port::ReservedPort,
-        proxy::ProxyBuilder,
+        proxy::{Proxy, ProxyBuilder},
         repo::{code_blocks, read_repo_file},
         tls::{TestCa, TlsClient},
         upstream::{BlackHole, Script, Upstream},
@@ -440,6 +441,33 @@ fn fastcgi_recipe_releases_the_key_only_while_php_is_stopped() {
         fs::read_to_string(root.path().join("executions")).unwrap(),
         "xx"
     );
+}
+
+#[test]
+fn fastcgi_recipe_lets_a_form_be_resent_that_was_a_trial_while_php_was_stopped() {
+    const SCRIPT: &str = "<?php if ($_SERVER['REQUEST_METHOD'] == 'POST')
+        file_put_contents(__DIR__ . '/orders', 'x', FILE_APPEND);";
+    let (root, port) = (tempfile::tempdir().unwrap(), ReservedPort::new());
+    fs::write(root.path().join("index.php"), SCRIPT).unwrap();
+    let nginx = ReverseProxy::nginx_fastcgi(root.path(), port.address);
+
+    let url = format!("http://{}", nginx.port.address);
+    let proxy = Proxy::with_printed_file(&url, &forms_guide::enforcing_file());
+    proxy.wait_event("an upstream address is down");
+
+    // The order waits for `try_duration`, and is then sent as a trial.
+    let order = Req::new("POST", "/checkout/preview/").header("Cookie", "sessionid=alice");
+    proxy.send(&order).assert_released(503);
+
+    let _php = Server::start(
+        tools::command("php-cgi").args(["-b", &port.address.to_string()]),
+        port.address,
+    );
+    proxy.wait_event("an upstream address is up");
+
+    proxy.send(&order).assert_executed(200);
+    proxy.send(&order).assert_replayed(200);
+    assert_eq!(fs::read_to_string(root.path().join("orders")).unwrap(), "x");
 }
 
 #[test]

@@ -10,7 +10,7 @@ use crate::support::{
     encryption::write_key_files,
     forms_guide, keys,
     proxy::{Proxy, run_cli_in},
-    repo::{code_blocks, read_repo_file},
+    repo::{code_blocks, inline_code, read_repo_file},
     report,
     upstream::{Script, Upstream},
 };
@@ -18,6 +18,7 @@ use crate::support::{
 const CHECKOUT: &str = "/checkout/preview/";
 const ADD_PRODUCT: &str = "/index.php?main_page=product_info";
 const PLACE_ORDER: &str = "/index.php?main_page=checkout_process";
+const BLOCK_CHECKOUT: &str = "/wp-json/wc/store/v1/checkout";
 
 fn form(session: &str, fields: &str) -> Req {
     form_to(CHECKOUT, session, fields)
@@ -92,6 +93,30 @@ fn with_query_condition(file: &str) -> String {
     )
 }
 
+/// Returns `file` with the settings in the guide's row for one of WooCommerce's checkouts.
+fn for_woocommerce(file: &str, checkout: &str) -> String {
+    let guide = read_repo_file(forms_guide::PAGE);
+    let title = format!("| WooCommerce's {checkout} checkout |");
+    let row = guide.lines().find(|line| line.contains(&title)).unwrap();
+
+    let settings: Vec<_> = inline_code(row).collect();
+    file.replace(&format!("path = \"{CHECKOUT}\""), &settings.join("\n"))
+}
+
+fn block_order(session: &str) -> Req {
+    Req::post(BLOCK_CHECKOUT)
+        .header("Cookie", &format!("sessionid={session}"))
+        .body(r#"{"billing_address": {"city": "Oslo"}, "payment_method": "cod"}"#)
+}
+
+/// The block checkout posts this change to the same path as the order.
+fn choose_payment_method(method: &str) -> Req {
+    Req::post(&format!("{BLOCK_CHECKOUT}?__experimental_calc_totals=true"))
+        .header("Cookie", "sessionid=alice")
+        .header("X-HTTP-Method-Override", "PUT")
+        .body(json!({"payment_method": method}).to_string())
+}
+
 #[test]
 fn check_has_no_warning_for_any_form_of_the_file() {
     let dir = tempfile::tempdir().unwrap();
@@ -101,6 +126,8 @@ fn check_has_no_warning_for_any_form_of_the_file() {
     for file in [
         forms_guide::with_optional_step(&file),
         with_query_condition(&file),
+        for_woocommerce(&file, "classic"),
+        for_woocommerce(&file, "block"),
         file,
     ] {
         fs::write(dir.path().join("oncegate.toml"), file).unwrap();
@@ -161,6 +188,19 @@ fn trial_has_more_first_uses_if_the_route_is_too_wide() {
     let file = forms_guide::file();
     expect_trial(&file.replace(CHECKOUT, "/index.php"), &forms, 4, 0);
     expect_trial(&with_query_condition(&file), &forms, 2, 0);
+}
+
+#[test]
+fn trial_has_more_first_uses_if_the_route_matches_a_change_of_the_payment_method() {
+    let requests = [
+        choose_payment_method("cod"),
+        block_order("alice"),
+        block_order("bob"),
+    ];
+
+    let file = forms_guide::file();
+    expect_trial(&file.replace(CHECKOUT, BLOCK_CHECKOUT), &requests, 3, 0);
+    expect_trial(&for_woocommerce(&file, "block"), &requests, 2, 0);
 }
 
 #[test]
@@ -291,6 +331,56 @@ fn when_protects_only_the_last_step() {
     proxy.send(&order).assert_executed(302);
     proxy.send(&order).assert_replayed(302);
     assert_eq!(shop.executions_total(), 3);
+}
+
+#[test]
+fn block_checkout_replays_the_order_but_no_change_of_the_payment_method() {
+    let shop = shop();
+    let file = for_woocommerce(&forms_guide::enforcing_file(), "block");
+    let proxy = Proxy::with_printed_file(&shop.url(), &file);
+
+    for method in ["cheque", "cod", "cheque"] {
+        let change = choose_payment_method(method);
+        proxy.send(&change).assert_unmarked(302);
+    }
+
+    proxy.send(&block_order("alice")).assert_executed(302);
+    proxy.send(&block_order("alice")).assert_replayed(302);
+    assert_eq!(shop.executions_total(), 4);
+}
+
+#[test]
+fn classic_checkout_replays_the_order_but_no_change_of_the_payment_method() {
+    let shop = shop();
+    let file = for_woocommerce(&forms_guide::enforcing_file(), "classic");
+    let proxy = Proxy::with_printed_file(&shop.url(), &file);
+
+    for method in ["cheque", "cod", "cheque"] {
+        let fields = format!("payment_method={method}");
+        let change = form_to("/?wc-ajax=update_order_review", "alice", &fields);
+        proxy.send(&change).assert_unmarked(302);
+    }
+
+    let order = form_to("/?wc-ajax=checkout", "alice", "payment_method=cheque");
+    proxy.send(&order).assert_executed(302);
+    proxy.send(&order).assert_replayed(302);
+    assert_eq!(shop.executions_total(), 4);
+}
+
+#[test]
+fn answer_500_is_not_held_beyond_the_window() {
+    let shop = Upstream::start(Script::on_request(|exchange| {
+        let status = if exchange.execute() == 1 { 500 } else { 302 };
+        exchange.respond(status, &[], b"");
+    }));
+    let route = forms_guide::route() + "key.window = '1s'";
+    let proxy = Proxy::builder(&shop).route(&route).start();
+
+    let order = form("alice", "item=1");
+    proxy.send(&order).assert_executed(500);
+
+    proxy.wait_until("a resend executes", || proxy.send(&order).status == 302);
+    assert_eq!(shop.executions(CHECKOUT), 2);
 }
 
 #[test]
