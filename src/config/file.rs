@@ -148,8 +148,8 @@ pub(super) struct Upstream {
     #[schemars(required, transform = allow_string, transform = remove_defaults)]
     pub(super) url: Option<List<Target>>,
     /// Path of the API's [health check](health-checks.md), such as `/health`. Protected requests
-    /// are not sent to an address whose check fails. In a URL, the host and scheme only set `Host`
-    /// and `X-Forwarded-Proto`.
+    /// avoid an address whose check fails. In a URL, the host and scheme only set `Host` and
+    /// `X-Forwarded-Proto`.
     pub(super) health_uri: Located<Option<HealthUri>>,
     /// Time for which a protected request waits, from its arrival, if no address is up. It requires
     /// `health_uri`. Keep it, plus the API's response time, below the clients' timeout.
