@@ -15,7 +15,7 @@ from .report import WORKLOADS, median
 from .search import MAX_RATIO, Search
 from .testbed import MAX_CONNECTIONS, MAX_OPEN_FILES, Server
 
-REPORT_PATH = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", "SCALING.md")
+REPORT_PATH = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "SCALING.md")
 
 COLUMNS = {
     "requests/s": lambda results: f"{median(results, 'rate'):,.0f}",

@@ -1,10 +1,10 @@
-"""Draws docs/images/benchmark.svg from benches/RESULTS.md. Run it with `python3 benches/compare/chart.py`."""
+"""Draws docs/images/benchmark.svg from benches/RESULTS.md. Run it with `python3 benches/chart.py`."""
 
 import re
 from html import escape
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[1]
 SECTION = "A usual payment, 32 connections"
 STORES = ("Redis", "PostgreSQL", "embedded")
 # Group title -> {bar label: row label in RESULTS.md}

@@ -167,7 +167,7 @@ def main():
     text = report.render(results, failed, options, sync_us, time.monotonic() - started)
     print(text)
     if options.only == SCENARIOS:
-        (Path(__file__).resolve().parents[2] / "RESULTS.md").write_text(text, encoding="utf-8")
+        (Path(__file__).resolve().parents[1] / "RESULTS.md").write_text(text, encoding="utf-8")
     return 1 if failed else 0
 
 

@@ -4,7 +4,7 @@ import enum
 import re
 from pathlib import Path
 
-DIRECTORY = Path(__file__).resolve().parents[2] / "payment"
+DIRECTORY = Path(__file__).resolve().parents[1] / "payment"
 
 JWT_SECTION = f"""
 [jwt]
