@@ -1,4 +1,4 @@
-"""The API of benches/deploy, for WSGI and ASGI. `POST /payments/ID` appends the ID to the file `ledger`.
+"""The API of benches/run deploy, for WSGI and ASGI. `POST /payments/ID` appends the ID to the file `ledger`.
 
 Every response has the `Authorization` header as its `id`, which makes `GET /me` a lookup.
 

@@ -34,7 +34,7 @@ end
 function done(summary, latency, requests)
     local errors = summary.errors
     io.write(string.format(
-        'RESULT {"requests":%d,"us":%d,"p50":%d,"p99":%d,"error_responses":%d,"transport_errors":%d}\n',
+        '{"requests":%d,"duration":%d,"p50":%d,"p99":%d,"error_responses":%d,"transport_errors":%d}\n',
         summary.requests, summary.duration, latency:percentile(50), latency:percentile(99), errors.status,
         errors.connect + errors.read + errors.write + errors.timeout))
 end

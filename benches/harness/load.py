@@ -1,149 +1,208 @@
-"""Runs a load generator against one server and measures the result."""
+"""Sends load with wrk, and measures the servers that receive it."""
 
-import http.client
+import enum
 import json
-import os
-import re
-import subprocess
-import threading
-import time
 import uuid
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Self
 
-from . import payment
-from .processes import BenchmarkError
+from . import BenchmarkError
+from .client import Request
+from .processes import Process, in_parallel, run
+from .stores import Store
+from .upstream import SMALL, Upstream
 
-LUA = os.path.join(os.path.dirname(__file__), "load.lua")
-BODY = b'{"amount":1999,"currency":"EUR","reference":"order-000000000001","note":"one hundred bytes of json"}'
-HEADERS = {"Authorization": "Bearer 0123456789abcdef", "Content-Type": "application/json"}
-# The number of keys that the replay workload cycles through.
+SCRIPT = Path(__file__).with_name("load.lua")
+CONNECTIONS = 32
 REPLAY_KEYS = 8
+
+
+class Workload(enum.StrEnum):
+    UNPROTECTED = "unprotected"
+    FIRST = "first execution"
+    REPLAY = "replay"
+
+
+@dataclass
+class Server:
+    """A server that receives load."""
+
+    process: Process
+    port: int
+    # The upstream that counts its requests.
+    upstream: Upstream | None = None
+    # Whether it asks the upstream for the caller of each request.
+    has_lookup: bool = False
+    store: Store | None = None
+    # An application behind it, whose CPU time counts as its own.
+    app: Self | None = None
+
+    def cpu(self):
+        return self.process.cpu() + (self.app.cpu() if self.app else 0)
+
+
+@dataclass
+class Keys:
+    """The idempotency keys of a run, as load.lua takes them."""
+
+    # "none", "new", or the number of keys to cycle through.
+    count: str | int
+    # With its twelve digits, a key is a UUID.
+    prefix: str = field(default_factory=lambda: str(uuid.uuid4())[:-12])
+
+    def cycle(self):
+        return [f"{self.prefix}{number:012}" for number in range(self.count)]
+
+
+@dataclass
+class Totals:
+    """What load.lua prints after a run. Times are in microseconds."""
+
+    requests: int
+    duration: int
+    p50: int
+    p99: int
+    error_responses: int
+    transport_errors: int
+
+
+@dataclass
+class Counters:
+    """The work so far of servers that share a store and an upstream. Times are in microseconds."""
+
+    cpu: float
+    store_cpu: float
+    upstream_requests: int
+
+    @classmethod
+    def read(cls, servers):
+        store, upstream = servers[0].store, servers[0].upstream
+        return cls(
+            cpu=sum(server.cpu() for server in servers),
+            store_cpu=store.cpu() if store else 0,
+            upstream_requests=upstream.requests() if upstream else 0,
+        )
 
 
 @dataclass
 class Measurement:
-    """The result of one run."""
+    """The result of one run. Times are in microseconds per request."""
 
-    rate: float  # requests per second
-    p50: float  # microseconds
+    requests: int
+    # In requests per second.
+    rate: float
+    p50: float
     p99: float
-    cpu: float  # server CPU, microseconds per request
-    store: float  # CPU of Redis or PostgreSQL, microseconds per request
-    memory: int  # resident, in bytes
+    cpu: float
+    store_cpu: float
+    # The resident bytes of the first server.
+    memory: int
 
 
-class LoadRunner:
-    """Runs workloads against the servers of a testbed."""
+@dataclass(frozen=True)
+class Load:
+    """One run of wrk, in which each connection sends `request` back to back."""
 
-    def __init__(self, testbed):
-        self.testbed, self.primed = testbed, {}
+    seconds: int
+    request: Request = SMALL
+    workload: Workload = Workload.FIRST
+    connections: int = CONNECTIONS
+    # Whether the connections send their first requests one after another.
+    is_staggered: bool = False
+    # The number of connections of the previous run, if it had more than this one.
+    earlier_connections: int = 0
 
-    def prefix(self):
-        """Returns a random UUID without its last twelve digits, which keeps the keys of different runs apart."""
-        return str(uuid.uuid4())[:-12]
+    def measure(self, *servers):
+        """Sends this load to each of the servers at once. They must share a store and an upstream.
 
-    def run(self, server, workload, path, connections, seconds):
-        """Runs one workload: "unprotected", "first", "replay" or "conflict"."""
-        prefix, keys, held = self.prefix(), "none", None
-        if workload == "first":
-            keys = "new"
-        elif workload == "replay":
-            prefix, keys = self.prime(server, path), str(REPLAY_KEYS)
-        elif workload == "conflict":
-            keys, path = "1", "/held"
-            held = threading.Thread(target=self.hold, args=(server, prefix), daemon=True)
-            held.start()
-            self.testbed.upstream.wait_until(lambda: self.testbed.blocking_upstream.held, "receive the blocked request")
-        before = self.testbed.upstream_requests()
-        counted = [server.process, server.store or self.testbed.redis] + getattr(server, "extra_processes", [])
-        cpu = [process.cpu() for process in counted]
-        result = self.wrk(server, path, keys, prefix, connections, seconds)
-        spent = [process.cpu() - start for process, start in zip(counted, cpu)]
-        memory = server.process.memory()
-        executed = self.testbed.upstream_requests() - before
-        if held:
-            self.testbed.blocking_upstream.close_all()
-            held.join(10)
-        # wrk does not count requests still in flight when it exits, but the upstream does.
-        self.validate(server, workload, result, executed, 2 * connections + 2)
-        requests = result["requests"]
+        Raises a BenchmarkError if a request fails, or the upstream gets the wrong number of them.
+        """
+        targets = [(server, self.prepare_keys(server)) for server in servers]
+
+        before = Counters.read(servers)
+        totals = in_parallel(lambda target: self.send(*target), targets)
+        after = Counters.read(servers)
+
+        for server, total in zip(servers, totals, strict=True):
+            if total.requests == 0 or total.error_responses or total.transport_errors:
+                raise BenchmarkError(f"{server.process.name}, {self.workload}: {total}\n{server.process.last_output()}")
+
+        requests = sum(total.requests for total in totals)
+        if servers[0].upstream:
+            self.check_forwarded(servers, requests, after.upstream_requests - before.upstream_requests)
+
         return Measurement(
-            requests / result["us"] * 1e6,
-            result["p50"],
-            result["p99"],
-            (spent[0] + sum(spent[2:])) / requests / 1e3,
-            spent[1] / requests / 1e3,
-            memory,
+            requests=requests,
+            rate=requests / max(total.duration for total in totals) * 1e6,
+            p50=max(total.p50 for total in totals),
+            p99=max(total.p99 for total in totals),
+            cpu=(after.cpu - before.cpu) / requests,
+            store_cpu=(after.store_cpu - before.store_cpu) / requests,
+            memory=servers[0].process.memory(),
         )
 
-    def validate(self, server, workload, result, executed, uncounted):
-        """Raises if the statuses or the upstream request count do not match the workload."""
-        invalid = result["transport_errors"] > 0 or result["requests"] == 0
-        invalid |= (
-            (result["error_responses"] != result["requests"])
-            if workload == "conflict"
-            else (result["error_responses"] > 0)
-        )
-        if getattr(server, "uses_shared_upstream", True):
-            expected = result["requests"] if workload in ("first", "unprotected") else 0
-            if server.has_lookup:
-                expected, uncounted = expected + result["requests"], 2 * uncounted
-            invalid |= not expected <= executed <= expected + uncounted
-        if invalid:
-            raise BenchmarkError(f"{server.name}, {workload}: unexpected result {result}, {executed} upstream requests")
+    def prepare_keys(self, server):
+        """Returns the keys of one run. For replays, it first stores their responses."""
+        match self.workload:
+            case Workload.UNPROTECTED:
+                return Keys("none")
+            case Workload.FIRST:
+                return Keys("new")
+            case Workload.REPLAY:
+                keys = Keys(REPLAY_KEYS)
+                for key in keys.cycle():
+                    self.request.with_key(key).fetch(server.port)
+                return keys
 
-    def wrk(self, server, path, keys, prefix, connections, seconds):
-        return run_load_generator(self.command(server, path, keys, prefix, connections, seconds))
+    def send(self, server, keys):
+        """Runs wrk, and returns its totals unchecked."""
+        request = self.request.with_header("Content-Length", str(len(self.request.body.encode())))
+        head = f"{request.method} {request.path} HTTP/1.1\r\n"
+        head += "".join(f"{name}: {value}\r\n" for name, value in request.headers.items())
 
-    @staticmethod
-    def command(server, path, keys, prefix, connections, seconds):
-        address = f"127.0.0.1:{server.port}"
-        options = ["-t1", f"-c{connections}", f"-d{seconds}s", "--timeout", "30s", "-s", LUA]
-        headers, body = request_for(path)
-        headers = {"Host": address, "Content-Length": len(body), **headers}
-        head = f"POST {path} HTTP/1.1\r\n" + "".join(f"{name}: {value}\r\n" for name, value in headers.items())
-        return ["wrk", *options, f"http://{address}", "--", head, body, keys, prefix]
+        arguments = [head, request.body, str(keys.count), keys.prefix]
+        if self.is_staggered:
+            arguments.append(str(self.connections))
 
-    def prime(self, server, path):
-        """Stores the responses to replay, unless that was done recently. Returns their key prefix."""
-        primed_at, prefix = self.primed.get((server.port, path), (0, None))
-        # Large responses expire after 30 s and must outlast the run.
-        if time.monotonic() - primed_at > 15:
-            prefix = self.prefix()
-            for key in range(REPLAY_KEYS):
-                status = post(server.port, path, f"{prefix}{key:012}")
-                if status not in (200, 201):
-                    raise BenchmarkError(f"{server.name}: {path} returned status {status}")
-            self.primed[(server.port, path)] = (time.monotonic(), prefix)
-        return prefix
+        options = ["-t1", f"-c{self.connections}", f"-d{self.seconds}s", "--timeout", "30s", "-s", SCRIPT]
+        output = run("wrk", *options, f"http://127.0.0.1:{server.port}", "--", *arguments)
+        return Totals(**json.loads(output.splitlines()[-1]))
 
-    def hold(self, server, prefix):
-        post(server.port, "/held", f"{prefix}{0:012}")
+    def check_forwarded(self, servers, requests, forwarded):
+        expected = 0 if self.workload is Workload.REPLAY else requests
+        # Only the upstream counts the requests in flight at the end of this run or the previous one.
+        in_flight = 2 * (len(servers) * self.connections + 1) + self.earlier_connections
+        if servers[0].has_lookup:
+            expected += requests
+            in_flight *= 2
+
+        if not expected <= forwarded <= expected + in_flight:
+            name = servers[0].process.name
+            raise BenchmarkError(
+                f"{name}, {self.workload}: the upstream got {forwarded} requests instead of {expected}"
+            )
 
 
-def request_for(path):
-    """Returns the headers and the body to send: the usual payment on its path, and otherwise the small request."""
-    return (payment.HEADERS, payment.BODY) if path == payment.PATH else (HEADERS, BODY)
+@dataclass
+class Case:
+    server: Server
+    workload: Workload = Workload.FIRST
+
+    def measure(self, load):
+        return replace(load, workload=self.workload).measure(self.server)
 
 
-def run_load_generator(command):
-    """Runs `command` and parses its RESULT line."""
-    out = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False).stdout
-    found = re.search(r"^RESULT (.*)$", out, re.M)
-    if not found:
-        raise BenchmarkError(f"{os.path.basename(command[0])} printed no RESULT line: {out}")
-    return json.loads(found.group(1))
+def alternate(cases, load, rounds):
+    """Warms up, then runs each case once per round, so that background noise affects all equally.
 
+    Takes a dictionary of cases by label, and returns each label's list of measurements.
+    """
+    for case in cases.values():
+        case.measure(load)
 
-def post(port, path, key):
-    headers, body = request_for(path)
-    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=60)
-    try:
-        connection.request("POST", path, body, {**headers, "Idempotency-Key": key})
-        response = connection.getresponse()
-        response.read()
-        return response.status
-    except (OSError, http.client.HTTPException):
-        return 0
-    finally:
-        connection.close()
+    results = {label: [] for label in cases}
+    for _ in range(rounds):
+        for label, case in cases.items():
+            results[label].append(case.measure(load))
+    return results

@@ -1,136 +1,39 @@
-"""Formats the comparison results as Markdown."""
+"""Summarizes measurements, and formats them as Markdown."""
 
-import datetime
-import os
-import platform
-import re
 import statistics
-import textwrap
-import time
 
-from .idle import IDLE_CONNECTIONS
-from .processes import version
-
-WORKLOADS = {"unprotected": "unprotected", "first": "first execution", "replay": "replay"}
-
-# The suffix of the cases that measure the binary of --against.
-OTHER = " (other)"
-# The suffix of the cases that ask the upstream who the caller is.
-LOOKUP = ", with a lookup"
-
-TITLES = {
-    "payment": "A usual payment, 32 connections",
-    "latency": "A usual payment, 1 connection",
-    "persistence": "A usual payment, 1 connection, Redis with and without persistence",
-    "middleware": "First executions of a usual payment in an app, 32 connections, Redis",
-    "small": "Small requests without logs or encryption, 32 connections",
-    "idle": f"{IDLE_CONNECTIONS:,} idle keep-alive connections",
-    "large": "64 KiB responses without logs or encryption, 32 connections",
-    "sizes": "Bytes per record of a usual payment",
-}
+MIB = 1 << 20
 
 
-def median_sync_time(directory):
-    """Returns the median fdatasync time after a 4 KiB write, in microseconds."""
-    samples = []
-    with open(os.path.join(directory, "sync"), "wb", buffering=0) as file:
-        for _ in range(200):
-            file.write(b"x" * 4096)
-            started = time.perf_counter()
-            os.fdatasync(file.fileno())
-            samples.append((time.perf_counter() - started) * 1e6)
-    return statistics.median(samples)
+def median(measurements, field):
+    return statistics.median(getattr(measurement, field) for measurement in measurements)
 
 
-def median(results, field):
-    return statistics.median(getattr(measurement, field) for measurement in results)
+def spread(values, decimals=0):
+    """Formats the median of `values`, with their range in parentheses."""
+    style = f",.{decimals}f"
+    return f"{statistics.median(values):{style}} ({min(values):{style}}–{max(values):{style}})"
 
 
-def relative_cpu(results, base):
-    """Returns the median and the range of the CPU per request, relative to `base` in the same round."""
-    ratios = [measurement.cpu / baseline.cpu for measurement, baseline in zip(results, base)]
-    return f"{statistics.median(ratios):.2f} ({min(ratios):.2f}–{max(ratios):.2f})"
+def ratio(values, baselines):
+    """Formats the spread of each round's value, relative to the baseline of the same round."""
+    return spread([value / baseline for value, baseline in zip(values, baselines, strict=True)], decimals=2)
 
 
-def nginx_for(cases, label):
-    """Returns the results of nginx for the same work: with `auth_request` if the case has a lookup."""
-    return cases["nginx" + LOOKUP if label.endswith(LOOKUP) else "nginx"]
+def cpu_ratio(measurements, baselines):
+    return ratio([run.cpu for run in measurements], [run.cpu for run in baselines])
 
 
-def cells(scenario, cases, label):
-    """Returns one row of a scenario's table, by column."""
-    results = cases[label]
+def table(rows):
+    """Each row is a dictionary of cells by column title. Numbers are rounded to integers."""
 
-    def medians(columns):
-        return {title: f"{median(results, field):,.0f}" for title, field in columns.items()}
+    def line(cells):
+        texts = (cell if isinstance(cell, str) else f"{cell:,.0f}" for cell in cells)
+        return f"| {' | '.join(texts)} |"
 
-    if scenario == "sizes":
-        return {"with encryption": f"{results[0]:,.0f}", "without": f"{results[1]:,.0f}"}
-    if scenario == "idle":
-        before, after = results
-        each = (after - before) / IDLE_CONNECTIONS
-        return {"MiB before": f"{before / 2**20:.1f}", "KiB per connection": f"{each / 1024:.1f}"}
-    if scenario in ("latency", "persistence"):
-        added = median(results, "p50") - median(cases["no proxy"], "p50")
-        return {"added µs": f"{added:,.0f}", **medians({"p50 µs": "p50", "p99 µs": "p99"})}
-
-    row = medians({"CPU µs": "cpu", "store CPU µs": "store", "requests/s": "rate", "p99 µs": "p99"})
-    if scenario == "middleware":
-        return row
-    memory = median(results, "memory") / 2**20
-    ratio = relative_cpu(results, nginx_for(cases, label))
-    return {"CPU relative to nginx": ratio, **row, "memory MiB": f"{memory:.0f}"}
+    titles = list(rows[0])
+    return "\n".join([line(titles), "|---" * len(titles) + "|", *(line(row.values()) for row in rows)])
 
 
-def comparison(cases):
-    """Returns the rows that compare the two binaries."""
-    return {
-        label: {
-            "that build relative to nginx": relative_cpu(cases[label + OTHER], nginx_for(cases, label)),
-            "this build relative to that": relative_cpu(results, cases[label + OTHER]),
-        }
-        for label, results in cases.items()
-        if label + OTHER in cases
-    }
-
-
-def table(title, rows):
-    columns = next(iter(rows.values()))
-    lines = [f"| {label} | {' | '.join(row.values())} |" for label, row in rows.items()]
-    return [f"## {title}", "", f"| | {' | '.join(columns)} |", "|---" * (len(columns) + 1) + "|", *lines, ""]
-
-
-def machine(sync_us):
-    model, memory = "?", 0
-    with open("/proc/cpuinfo") as cpus:
-        found = re.search(r"model name\s*: (.*)", cpus.read())
-        model = found.group(1) if found else platform.machine()
-    with open("/proc/meminfo") as file:
-        memory = int(re.search(r"MemTotal:\s+(\d+)", file.read()).group(1)) / 2**20
-    return (
-        f"{os.cpu_count()} cores ({model}), {memory:.0f} GiB, Linux {platform.release()}; fdatasync {sync_us:.0f} µs. "
-        f"nginx {version('nginx', '-v')}, HAProxy {version('haproxy', '-v')}, "
-        f"Redis {version('redis-server', '--version')}, "
-        f"wrk {version('wrk', '-v')}, rustc {version('rustc', '--version')}."
-    )
-
-
-def render(results, failed, options, sync_us, elapsed):
-    paragraphs = [
-        "# Comparison results",
-        "Generated by `benches/run`. The [benchmark guide](README.md#method) explains the method and the row labels. "
-        f"Each value is the median of {options.rounds or '3 to 7'} rounds of {options.seconds} s, with "
-        "the range in parentheses. CPU is per request. A row with a lookup is relative to nginx with a lookup.",
-        f"Build: {options.build}.",
-        f"Measured on {datetime.date.today():%Y-%m-%d}: {machine(sync_us)} "
-        f"Five-minute load average: {os.getloadavg()[1]:.1f}. Duration: {elapsed / 60:.0f} min.",
-    ]
-    lines = [textwrap.fill(paragraph, 120) + "\n" for paragraph in paragraphs]
-    for scenario, cases in results.items():
-        rows = {label: cells(scenario, cases, label) for label in cases if not label.endswith(OTHER)}
-        lines += table(TITLES[scenario], rows)
-        if compared := comparison(cases):
-            lines += table(f"CPU compared with {options.against_build}", compared)
-    for scenario in failed:
-        lines += [f"Scenario `{scenario}` failed.", ""]
-    return "\n".join(lines)
+def section(title, *paragraphs):
+    return "\n\n".join([f"## {title}", *paragraphs]) + "\n"

@@ -1,5 +1,5 @@
-//! Connections that are not reused must not use up the local ports. `benches/ports` measures that
-//! under load.
+//! Connections that are not reused must not use up the local ports. `benches/run ports` measures
+//! that under load.
 
 use std::{
     io::Write,

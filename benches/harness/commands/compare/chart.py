@@ -1,11 +1,10 @@
-"""Draws docs/images/benchmark.svg from benches/RESULTS.md. Run it with `python3 benches/chart.py`."""
+"""Draws docs/images/benchmark.svg from the text of RESULTS.md."""
 
 import re
 from html import escape
-from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[1]
-SECTION = "A usual payment, 32 connections"
+from .scenarios import PAYMENT_TITLE
+
 STORES = ("Redis", "PostgreSQL", "embedded")
 # Group title -> {bar label: row label in RESULTS.md}
 GROUPS = {
@@ -32,7 +31,7 @@ text { font-family: -apple-system, "Segoe UI", Helvetica, Arial, sans-serif; fon
 
 def read_rates(report):
     """Returns requests per second by row label."""
-    table = report.split(f"## {SECTION}\n\n")[1].split("\n\n")[0]
+    table = report.split(f"## {PAYMENT_TITLE}\n\n")[1].split("\n\n")[0]
     header, _, *rows = ([value.strip() for value in line.split("|")[1:]] for line in table.splitlines())
     return {row[0]: int(row[header.index("requests/s")].replace(",", "")) for row in rows}
 
@@ -46,10 +45,12 @@ def draw(report):
     highest = max(rates[row] for bars in GROUPS.values() for row in bars.values())
     build = re.search(r"^Build: (.*)", report, re.M)[1]
     date, cores = re.search(r"Measured on (\S+): (\d+) cores", report).groups()
+
     elements = [
         text(MARGIN, 38, "title", "Requests per second with one worker"),
-        text(MARGIN, 59, "note", f"{SECTION}, with access logs and encrypted records. Higher is better."),
+        text(MARGIN, 59, "note", f"{PAYMENT_TITLE}, with access logs and encrypted records. Higher is better."),
     ]
+
     y = 82
     for title, bars in GROUPS.items():
         elements.append(text(MARGIN, y + 15, "group", title))
@@ -63,10 +64,12 @@ def draw(report):
             ]
             y += ROW_HEIGHT
         y += 16
+
     elements += [
         text(MARGIN, y + 8, "note", f"Client, proxy, store and API share {cores} cores. Redis persistence is off."),
         text(MARGIN, y + 26, "note", f"Measured on {date} with the {build}"),
     ]
+
     height = y + 46
     body = "\n".join(elements)
     return f"""<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{height}" viewBox="0 0 {WIDTH} {height}">
@@ -76,8 +79,3 @@ def draw(report):
 {body}
 </svg>
 """
-
-
-if __name__ == "__main__":
-    chart = draw((ROOT / "benches/RESULTS.md").read_text(encoding="utf-8"))
-    (ROOT / "docs/images/benchmark.svg").write_text(chart, encoding="utf-8")

@@ -1,0 +1,1 @@
+"""The subcommands. Each has `add_arguments(parser)`, `main(options)`, and its help as docstring."""

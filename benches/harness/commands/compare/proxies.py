@@ -1,0 +1,73 @@
+"""Starts the proxies that oncegate is compared with. Each has one worker."""
+
+from harness.load import Server
+from harness.nginx import MAX_CONNECTIONS, nginx_command
+from harness.processes import free_port
+
+NGINX_PROXY = """
+  upstream api {{ server 127.0.0.1:{upstream}; keepalive 512; keepalive_requests 1000000000; keepalive_timeout 3600s; }}
+  server {{
+    listen 127.0.0.1:{port} backlog=16384;
+    access_log {access_log};
+    # nginx closes a connection whose response body it has not read, so it asks with HEAD.
+    location = /me {{
+      internal; proxy_method HEAD; proxy_pass_request_body off; proxy_set_header Content-Length "";
+      proxy_pass http://api; proxy_http_version 1.1; proxy_set_header Connection "";
+      proxy_set_header Host $host; proxy_set_header X-Forwarded-For $remote_addr;
+    }}
+    location / {{
+      auth_request {auth_request};
+      proxy_pass http://api; proxy_http_version 1.1; proxy_set_header Connection "";
+      proxy_set_header Host $host; proxy_set_header X-Forwarded-For $remote_addr;
+      proxy_buffer_size 16k; proxy_buffers 64 32k; proxy_max_temp_file_size 0;
+    }}
+  }}
+"""
+
+# The fields of oncegate's access log that nginx has. It writes each line at once, which is its default.
+NGINX_LOG_FORMAT = """
+  log_format json escape=json '{"timestamp":"$time_iso8601","client":"$http_x_forwarded_for",'
+    '"method":"$request_method","path":"$uri","status":$status,"duration":$request_time,'
+    '"upstream":"$upstream_response_time","bytes":$body_bytes_sent,"trace":"$http_traceparent",'
+    '"request_id":"$http_x_request_id"}';
+"""
+
+HAPROXY_CONFIG = """
+global
+  nbthread 1
+  no strict-limits
+  maxconn {connections}
+defaults
+  mode http
+  timeout connect 5s
+  timeout client 1h
+  timeout server 1h
+  timeout http-keep-alive 1h
+  option http-keep-alive
+  option forwardfor
+  http-reuse always
+frontend clients
+  bind 127.0.0.1:{port} backlog 16384
+  default_backend api
+backend api
+  server api 127.0.0.1:{upstream} pool-max-conn -1
+"""
+
+
+def start_nginx(testbed, *, has_log=False, has_lookup=False):
+    port = free_port()
+    site = NGINX_PROXY.format(
+        port=port,
+        upstream=testbed.upstream.port,
+        access_log=f"{testbed.new_path('access.log')} json" if has_log else "off",
+        auth_request="/me" if has_lookup else "off",
+    )
+    process = testbed.start(nginx_command(testbed, NGINX_LOG_FORMAT + site), port)
+    return Server(process, port, testbed.upstream, has_lookup)
+
+
+def start_haproxy(testbed):
+    port = free_port()
+    config = HAPROXY_CONFIG.format(port=port, upstream=testbed.upstream.port, connections=MAX_CONNECTIONS)
+    process = testbed.start(["haproxy", "-f", testbed.write("haproxy.conf", config), "-db"], port)
+    return Server(process, port, testbed.upstream)

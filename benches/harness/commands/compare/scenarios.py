@@ -1,0 +1,108 @@
+"""Compares the CPU and the latency of oncegate with those of other proxies."""
+
+from harness.load import CONNECTIONS, Case, Load, Server, Workload, alternate
+from harness.payment import PAYMENT, WITH_JWT, WITH_LOOKUP, WITHOUT_LOOKUP
+from harness.report import section
+from harness.stores import Embedded, Postgres, Redis
+from harness.testbed import Testbed
+from harness.upstream import LARGE_64K, SMALL
+
+from .proxies import start_haproxy, start_nginx
+from .tables import LOOKUP, NO_PROXY, builds_table, cost_table, latency_table
+
+PAYMENT_TITLE = f"A usual payment, {CONNECTIONS} connections"
+# This ends the labels of the binary of --against.
+OTHER = " (other)"
+
+
+def payment(options):
+    with Testbed(options.binary) as testbed, Testbed(options.against) as other_testbed:
+        others = payment_cases(other_testbed) if options.against else {}
+
+        # Each case of the other binary directly follows the one that it is compared with.
+        cases = nginx_cases(testbed)
+        for label, case in payment_cases(testbed).items():
+            cases[label] = case
+            if others:
+                cases[label + OTHER] = others[label]
+
+        results = alternate(cases, Load(options.seconds, PAYMENT), options.rounds)
+
+    other_results = {label: results.pop(label + OTHER) for label in others}
+    text = section(PAYMENT_TITLE, cost_table(results))
+    if others:
+        text += "\n" + section(f"CPU compared with {options.against_build}", builds_table(results, other_results))
+    return text
+
+
+def latency(options):
+    with Testbed(options.binary) as testbed:
+        cases = nginx_cases(testbed) | payment_cases(testbed)
+        return section("A usual payment, 1 connection", measure_latency(testbed, cases, options))
+
+
+def persistence(options):
+    with Testbed(options.binary) as testbed:
+        instances = {
+            "no persistence": (Redis(testbed), WITHOUT_LOOKUP),
+            "no persistence" + LOOKUP: (Redis(testbed), WITH_LOOKUP),
+            "`appendfsync always`": (Redis(testbed, is_durable=True), WITHOUT_LOOKUP),
+            "`appendfsync always`" + LOOKUP: (Redis(testbed, is_durable=True), WITH_LOOKUP),
+        }
+        cases = oncegate_cases(Workload.FIRST, testbed.oncegates(instances))
+
+        title = "A usual payment, 1 connection, Redis with and without persistence"
+        return section(title, measure_latency(testbed, cases, options))
+
+
+def small(options):
+    with Testbed(options.binary) as testbed:
+        proxies = plain_proxies(testbed)
+        cases = {
+            "nginx": Case(start_nginx(testbed)),
+            "HAProxy": Case(start_haproxy(testbed)),
+            "oncegate, no key": Case(proxies["Redis"], Workload.UNPROTECTED),
+            **oncegate_cases(Workload.FIRST, proxies),
+            **oncegate_cases(Workload.REPLAY, {"Redis": proxies["Redis"]}),
+        }
+        results = alternate(cases, Load(options.seconds, SMALL), options.rounds)
+
+    return section(f"Small requests without logs or encryption, {CONNECTIONS} connections", cost_table(results))
+
+
+def large(options):
+    with Testbed(options.binary) as testbed:
+        cases = {"nginx": Case(start_nginx(testbed))} | oncegate_cases(Workload.FIRST, plain_proxies(testbed))
+        results = alternate(cases, Load(options.seconds, LARGE_64K), options.rounds)
+
+    return section(f"64 KiB responses without logs or encryption, {CONNECTIONS} connections", cost_table(results))
+
+
+def measure_latency(testbed, cases, options):
+    upstream = testbed.upstream
+    direct = {NO_PROXY: Case(Server(upstream.process, upstream.port, upstream))}
+    return latency_table(alternate(direct | cases, Load(options.seconds, PAYMENT, connections=1), options.rounds))
+
+
+def nginx_cases(testbed):
+    return {
+        "nginx": Case(start_nginx(testbed, has_log=True)),
+        "nginx" + LOOKUP: Case(start_nginx(testbed, has_log=True, has_lookup=True)),
+    }
+
+
+def payment_cases(testbed):
+    stores = {store.name: (store(testbed), WITHOUT_LOOKUP) for store in (Redis, Postgres, Embedded)}
+    scopes = {"Redis" + LOOKUP: (Redis(testbed), WITH_LOOKUP), "Redis, `jwt:sub`": (Redis(testbed), WITH_JWT)}
+    proxies = testbed.oncegates(stores | scopes)
+
+    replaying = {name: proxies[name] for name in stores}
+    return oncegate_cases(Workload.FIRST, proxies) | oncegate_cases(Workload.REPLAY, replaying)
+
+
+def plain_proxies(testbed):
+    return {store.name: testbed.oncegate(store(testbed)) for store in (Redis, Embedded)}
+
+
+def oncegate_cases(workload, proxies):
+    return {f"oncegate, {workload}, {name}": Case(proxy, workload) for name, proxy in proxies.items()}
