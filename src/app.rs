@@ -261,7 +261,12 @@ impl App {
 
         // Build the admin API and the sources of its metrics.
         let report = Box::new(move || proxy.report());
-        let unknown = unresolved::spawn_watcher(Arc::clone(&store), &metrics, shutdown.clone());
+        let unknown = unresolved::spawn_watcher(
+            Arc::clone(&store),
+            settings.store.timeout,
+            &metrics,
+            shutdown.clone(),
+        );
         let admin = Admin::new(
             Arc::clone(&store),
             shutdown.clone(),

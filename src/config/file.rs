@@ -213,7 +213,7 @@ pub(super) struct Store {
     pub(super) namespace: Located<Namespace>,
     /// Time limit for one store command. Reserving an idempotency key may take up to four times as
     /// long.
-    #[schemars(extend("default" = "250ms"))]
+    #[schemars(extend("default" = "1s"))]
     pub(super) timeout: Located<BoundedDuration<1>>,
     /// Whether to accept a Redis that can evict keys. A retry whose record was evicted executes
     /// again. See [Eviction policy](redis.md#eviction-policy).

@@ -131,7 +131,7 @@ fn minimal_config_has_documented_defaults() {
     assert_eq!(proxy.body_memory, 256 << 20);
     assert_eq!(proxy.waiters, 1024);
     assert_eq!(proxy.waiters_per_key, 32);
-    assert_eq!(proxy.store_timeout, Duration::from_millis(250));
+    assert_eq!(proxy.store_timeout, Duration::from_secs(1));
 
     let upstream = &settings.upstream;
     let target = upstream::Target::Tcp {
@@ -156,7 +156,7 @@ fn minimal_config_has_documented_defaults() {
     assert!(!store.allow_eviction);
     assert_eq!(store.max_size, 8 << 30);
     assert_eq!(store.quarantine, Duration::from_secs(60));
-    assert_eq!(store.timeout, Duration::from_millis(250));
+    assert_eq!(store.timeout, Duration::from_secs(1));
 
     assert_eq!(settings.admin.listen.as_deref(), Some("127.0.0.1:9180"));
     assert_eq!(settings.admin.token, None);

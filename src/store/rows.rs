@@ -43,7 +43,7 @@ use crate::runtime::{
 const MAX_SECOND_READS: usize = 4;
 
 /// The most bytes of large responses that are written at once. Each write makes several copies of
-/// its record, which `limits.body_memory` does not count. On an 8 MB/s link, this much arrives
+/// its record, which `limits.body_memory` does not count. On a 2 MiB/s link, this much arrives
 /// within the default `store.timeout`.
 const MAX_LARGE_WRITE_BYTES: u32 = 2 << 20;
 

@@ -36,13 +36,20 @@ impl Clients {
 
 /// Returns how long claims must wait. `reached_after` is the time from this instance's startup
 /// until it found the store empty.
+///
+/// The wait includes one `store_timeout`, because another instance may have to give up an attempt
+/// to connect before its reconnect delay begins.
 #[must_use]
-pub fn grace_period(reached_after: Duration, primaries: &[Clients]) -> Duration {
+pub fn grace_period(
+    reached_after: Duration,
+    primaries: &[Clients],
+    store_timeout: Duration,
+) -> Duration {
     let was_unreachable = reached_after > LATE_CONNECT_THRESHOLD;
     let is_shared = primaries.iter().any(Clients::suggest_another_instance);
 
     if was_unreachable || is_shared {
-        EMPTY_STORE_GRACE
+        EMPTY_STORE_GRACE.saturating_add(store_timeout)
     } else {
         Duration::ZERO
     }
@@ -52,10 +59,12 @@ pub fn grace_period(reached_after: Duration, primaries: &[Clients]) -> Duration 
 mod tests {
     use super::*;
 
+    const STORE_TIMEOUT: Duration = Duration::from_secs(3);
+
     #[test]
     fn claims_wait_after_a_late_first_contact() {
-        for (reached_after_ms, expected_secs) in [(999, 0), (1000, 0), (1001, 4)] {
-            let wait = grace_period(Duration::from_millis(reached_after_ms), &[]);
+        for (reached_after_ms, expected_secs) in [(999, 0), (1000, 0), (1001, 7)] {
+            let wait = grace_period(Duration::from_millis(reached_after_ms), &[], STORE_TIMEOUT);
 
             assert_eq!(
                 wait,
@@ -75,13 +84,13 @@ mod tests {
         for (connected, own, expected_secs) in [
             (None, 3, 0),
             (Some(3), 3, 0),
-            (Some(4), 3, 4),
+            (Some(4), 3, 7),
             (Some(5), 5, 0),
-            (Some(6), 5, 4),
+            (Some(6), 5, 7),
         ] {
             let clients = Clients { connected, own };
 
-            let wait = grace_period(Duration::ZERO, &[unshared, clients]);
+            let wait = grace_period(Duration::ZERO, &[unshared, clients], STORE_TIMEOUT);
 
             assert_eq!(wait, Duration::from_secs(expected_secs), "{clients:?}");
         }

@@ -59,7 +59,7 @@ fn check_lease(rules: &Rules, file: &ConfigFile, sink: &mut Sink) {
         format_duration(store_timeout)
     );
     let hint = format!(
-        "set `lease` to at least {} so that it can be renewed in time",
+        "set `lease` to at least {} so that it can be renewed in time, or lower `store.timeout`",
         format_duration(minimum)
     );
     sink.error(span, message).hint(hint);

@@ -45,7 +45,8 @@ const MAX_PAUSE: Duration = Duration::from_secs(15);
 /// limits the load on the store.
 const REBUILD_SLOWDOWN: u32 = 4;
 
-/// How long instances need after an outage to store the outcomes whose writes failed during it.
+/// How long instances need after an outage to store the outcomes whose writes failed during it,
+/// besides one `store.timeout` for an attempt that is still waiting when the outage ends.
 const RECOVERY_TIME: Duration = MAX_RECONNECT_DELAY.saturating_add(MAX_BACKGROUND_DELAY);
 
 /// The most log events of one count. More could overflow the log queue.
@@ -256,6 +257,7 @@ impl LatestCount {
 
 struct Watcher {
     store: Arc<Store>,
+    store_timeout: Duration,
     metrics: Arc<Metrics>,
     gauges: Arc<ArcSwap<Gauges>>,
     /// The result of the last count, so that only changes are logged.
@@ -267,6 +269,7 @@ struct Watcher {
 /// listener.
 pub(crate) fn spawn_watcher(
     store: Arc<Store>,
+    store_timeout: Duration,
     metrics: &Arc<Metrics>,
     shutdown: Shutdown,
 ) -> LatestCount {
@@ -282,6 +285,7 @@ pub(crate) fn spawn_watcher(
 
     let watcher = Watcher {
         store,
+        store_timeout,
         metrics: Arc::clone(metrics),
         gauges: Arc::clone(&gauges),
         // `Watcher::count` takes an incomplete previous snapshot as a sign of an outage, and may
@@ -360,7 +364,7 @@ impl Watcher {
         let may_follow_outage = !previous.is_complete;
         if may_follow_outage && snapshot.has_new_expired_claim(&previous) {
             tracing::info!("waiting for delayed outcomes before counting expired claims");
-            sleep(RECOVERY_TIME).await;
+            sleep(self.store_timeout + RECOVERY_TIME).await;
             snapshot = Snapshot::read(&self.store).await;
         }
         log_changes(&previous, &snapshot);

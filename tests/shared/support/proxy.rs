@@ -188,24 +188,26 @@ impl ProxyBuilder {
         toml
     }
 
-    /// Returns the `store.timeout` for a test that sets none, because a busy machine can exceed
-    /// oncegate's default.
+    /// Returns the `store.timeout` for a test that sets none, unless oncegate's default suits it.
     fn default_store_timeout(&self, toml: &str) -> Option<Duration> {
+        const DEFAULT: Duration = Duration::from_secs(1);
+
         let (_, store) = self.sections.iter().find(|(name, _)| name == "store")?;
         let has = |prefix: &str| store.iter().any(|line| line.starts_with(prefix));
-        if has("timeout ") || has("url = \"memory:") {
+        if has("timeout ") {
             return None;
         }
-        // One fsync can take seconds. Redis gets less time, because some outage tests wait for four
-        // timeouts.
-        let preferred = Duration::from_secs(if has("url = \"file:") { 5 } else { 1 });
+
+        // One fsync can take seconds on a busy machine.
+        let preferred = DEFAULT * if has("url = \"file:") { 5 } else { 1 };
         let leases = toml
             .lines()
             .filter_map(|line| line.strip_prefix("lease = "));
         let leases =
             leases.filter_map(|lease| humantime::parse_duration(lease.trim_matches('"')).ok());
         // A lease must be at least four times the timeout.
-        leases.map(|lease| lease / 4).chain([preferred]).min()
+        let timeout = leases.map(|lease| lease / 4).fold(preferred, Duration::min);
+        (timeout != DEFAULT).then_some(timeout)
     }
 
     pub fn write(&self) {

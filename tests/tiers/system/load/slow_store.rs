@@ -1,4 +1,10 @@
-//! Responses must not pile up in memory when the store is slower than the upstream.
+//! A slow store delays payments. They must not then overload the upstream, and their responses must
+//! not pile up in memory.
+
+use std::{
+    sync::atomic::{AtomicUsize, Ordering::SeqCst},
+    time::Duration,
+};
 
 use crate::support::{
     client::{Req, parallel},
@@ -28,6 +34,84 @@ fn proxy_behind(relay: &FaultRelay, upstream: &Upstream) -> ProxyBuilder {
         .set("store", "timeout = \"15s\"")
         .defaults("lease = \"60s\"")
         .buffer_responses()
+}
+
+#[test]
+fn default_timeout_suffices_for_a_store_that_needs_300_ms() {
+    let (redis, upstream) = (RedisServer::start(), Upstream::payments());
+    let relay = FaultRelay::start(redis.address());
+    relay.delay_replies(Duration::from_millis(300));
+    let proxy = Proxy::builder(&upstream)
+        .store(&format!("redis://{}", relay.address()))
+        .start();
+
+    parallel(20, |number| {
+        let request = Req::pay(&format!("k{number}"));
+        proxy.send(&request).assert_executed(201);
+        proxy.send(&request).assert_replayed(201);
+    });
+
+    assert_eq!(upstream.executions_total(), 20);
+}
+
+/// Returns an API that holds `capacity` requests until the latch opens, and answers others with 503.
+fn shedding_api(capacity: usize) -> (Upstream, Latch) {
+    let (running, latch) = (AtomicUsize::new(0), Latch::new());
+    let script_latch = latch.clone();
+
+    let script = Script::on_request(move |exchange| {
+        let others = running.fetch_add(1, SeqCst);
+        let status = if others < capacity {
+            script_latch.wait();
+            exchange.execute();
+            201
+        } else {
+            503
+        };
+
+        running.fetch_sub(1, SeqCst);
+        exchange.respond(status, &[], b"");
+    });
+    (Upstream::start(script), latch)
+}
+
+#[test]
+fn max_connections_keeps_delayed_payments_from_overloading_the_api() {
+    const PAYMENTS: usize = 65;
+    const CAPACITY: usize = 20;
+
+    for (max_connections, shed) in [(256, PAYMENTS - CAPACITY), (CAPACITY, 0)] {
+        let (redis, (upstream, latch)) = (RedisServer::start(), shedding_api(CAPACITY));
+        let proxy = Proxy::builder(&upstream)
+            .store(&redis.url())
+            .set("upstream", &format!("max_connections = {max_connections}"))
+            .set("upstream", "connect_timeout = '20s'")
+            .start();
+
+        redis.pause();
+        let clients: Vec<_> = (0..PAYMENTS)
+            .map(|number| Req::pay(&format!("k{number}")).begin(proxy.address()))
+            .collect();
+        proxy.wait_until("a command has timed out", || {
+            Scrape::fetch(&proxy).sum("oncegate_store_errors_total") > 0.0
+        });
+        redis.resume();
+
+        latch.wait_for_waiters(CAPACITY);
+        proxy.wait_until("the API has shed the excess", || {
+            Scrape::fetch(&proxy).sum("oncegate_requests_total") >= shed as f64
+        });
+        latch.open();
+
+        let statuses: Vec<_> = clients
+            .into_iter()
+            .map(|mut client| client.response().idempotency_status().to_owned())
+            .collect();
+        let count = |wanted| statuses.iter().filter(|status| *status == wanted).count();
+        assert_eq!(count("unknown"), shed, "{statuses:?}");
+        assert_eq!(count("executed"), PAYMENTS - shed, "{statuses:?}");
+        assert_eq!(upstream.executions_total(), PAYMENTS - shed);
+    }
 }
 
 #[test]

@@ -42,7 +42,9 @@ impl Monitor {
         }
 
         self.create_empty_epoch_keys().await?;
-        Ok(new_store::grace_period(reached_after, &clients))
+
+        let timeout = self.router.settings.timeout;
+        Ok(new_store::grace_period(reached_after, &clients, timeout))
     }
 
     /// Returns whether any partition has an epoch.
