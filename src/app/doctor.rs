@@ -131,13 +131,18 @@ async fn check_health_uri(settings: &upstream::Settings) -> Vec<Finding> {
 async fn check_forward_auth(settings: &Settings) -> Vec<Finding> {
     let check = "forward-auth";
 
+    let health_uri = settings.upstream.health_uri.as_ref();
+    let public_origin = health_uri.and_then(|uri| uri.origin.as_ref());
+
     let mut endpoints = BTreeMap::<_, Vec<_>>::new();
     for route in settings.routes.all() {
         if let Some(auth) = &route.policy.scope.forward_auth
             && route.policy.mode != Mode::Off
         {
             let pattern = route.matcher.host.as_ref().map(ToString::to_string);
-            let host = pattern.filter(|host| !host.starts_with('*'));
+            let host = pattern
+                .filter(|host| !host.starts_with('*'))
+                .or_else(|| public_origin.map(|origin| origin.authority.to_string()));
             let endpoint = (auth.request.to_string(), host.unwrap_or_default());
             endpoints.entry(endpoint).or_default().push(auth);
         }
@@ -157,11 +162,12 @@ async fn check_forward_auth(settings: &Settings) -> Vec<Finding> {
                 "make the endpoint answer 401; everyone with that ID shares stored responses, and \
                  can get a false `cancelled`",
             ),
-            Ok(answer) if !answer.has_judged_credential() => Finding::warning(
+            Ok(answer) if !answer.is_refusal => Finding::warning(
                 check,
                 format!("cannot test {name}: it answered {}", answer.status.as_u16()),
                 "check forward_auth.request, and make the endpoint answer 401 to an invalid \
-                 credential",
+                 credential; if the API requires its public host, make upstream.health_uri a URL \
+                 with that host",
             ),
             Ok(answer) => {
                 let status = answer.status.as_u16();

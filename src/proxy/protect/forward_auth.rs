@@ -116,7 +116,7 @@ pub(super) async fn look_up(
     let identity = match read_identity(&response.head, &response.body, settings) {
         Ok(identity) => identity,
         Err(error) => {
-            let Some(cause) = logged_out_cause(&response, settings) else {
+            let Some(cause) = logged_out_cause(&response.head, &response.body, settings) else {
                 let failure = IdentityFailure::NoId(response.head.status);
                 return Err(unavailable(failure, error));
             };
@@ -157,15 +157,9 @@ fn confirms_outage(
 pub(crate) struct StrangerLookup {
     pub(crate) status: StatusCode,
     pub(crate) has_identity: bool,
-    is_login_redirect: bool,
-}
-
-impl StrangerLookup {
-    /// Returns whether this is an answer about the credential. Any other may come from a wrong
-    /// path, a gateway or a rate limit.
-    pub(crate) fn has_judged_credential(&self) -> bool {
-        self.is_login_redirect || matches!(self.status.as_u16(), 200..=299 | 400 | 401 | 403 | 422)
-    }
+    /// Whether this is an answer about the credential. Any other may come from a wrong path or
+    /// host, a gateway or a rate limit.
+    pub(crate) is_refusal: bool,
 }
 
 /// Sends one lookup with an invented credential. `routes` has the settings of all routes that share
@@ -221,17 +215,32 @@ pub(crate) async fn look_up_stranger(
             Bytes::new()
         };
 
+        let is_refusal = match head.status.as_u16() {
+            401 | 422 => true,
+            // Rails refuses a `Host` that it does not know with such a page, as Django does with 400.
+            403 if authority.is_empty() && is_html(&head) => false,
+            403 => true,
+            _ => routes
+                .iter()
+                .any(|settings| logged_out_cause(&head, &body, settings).is_some()),
+        };
+
         Ok::<_, BoxError>(StrangerLookup {
             status: head.status,
             has_identity: routes
                 .iter()
                 .any(|settings| read_identity(&head, &body, settings).is_ok()),
-            is_login_redirect: auth_request::is_login_redirect(&head, endpoint),
+            is_refusal,
         })
     };
     timeout(api.response_timeout, exchange)
         .await
         .map_err(|_| AuthError::TimedOut)?
+}
+
+fn is_html(head: &response::Parts) -> bool {
+    let content_type = head.headers.get(header::CONTENT_TYPE);
+    content_type.is_some_and(|value| value.as_bytes().starts_with(b"text/html"))
 }
 
 /// If the ID is in the response body, asks for an uncompressed body in the format that
@@ -269,8 +278,12 @@ fn is_denial(status: StatusCode) -> bool {
 
 /// Returns how a response without an ID shows that nobody is logged in, or `None` if it does not.
 /// A member that is merely absent shows nothing, because the API may have renamed it.
-fn logged_out_cause(response: &AuthResponse, settings: &ForwardAuth) -> Option<&'static str> {
-    if auth_request::is_login_redirect(&response.head, &settings.request) {
+fn logged_out_cause(
+    head: &response::Parts,
+    body: &[u8],
+    settings: &ForwardAuth,
+) -> Option<&'static str> {
+    if auth_request::is_login_redirect(head, &settings.request) {
         return Some("the forward-auth request was redirected");
     }
 
@@ -278,11 +291,11 @@ fn logged_out_cause(response: &AuthResponse, settings: &ForwardAuth) -> Option<&
         return None;
     };
     let message = Message {
-        headers: &response.head.headers,
+        headers: &head.headers,
         query: "",
-        body: &response.body,
+        body,
     };
-    let has_no_user = response.head.status.is_success() && pointer.is_blank_in(&message);
+    let has_no_user = head.status.is_success() && pointer.is_blank_in(&message);
     has_no_user.then_some("the forward-auth response is empty or null")
 }
 

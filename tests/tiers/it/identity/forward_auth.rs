@@ -427,6 +427,7 @@ fn doctor_fails_if_an_invented_credential_gets_an_id() {
         (200, r#"{"user":"guest"}"#, (1, "fail")),
         (200, r#"{"id":null}"#, (0, "ok")),
         (401, r#"{"id":0}"#, (0, "ok")),
+        (200, "<h1>Welcome</h1>", (0, "warn")),
         (404, "", (0, "warn")),
         (500, "", (0, "warn")),
     ] {
@@ -446,5 +447,33 @@ fn doctor_fails_if_an_invented_credential_gets_an_id() {
                 .starts_with("Bearer ")
         );
     }
-    assert_eq!((lookups(&upstream), upstream.requests().len()), (6, 6));
+    assert_eq!((lookups(&upstream), upstream.requests().len()), (7, 7));
+}
+
+#[test]
+fn doctor_sends_the_host_of_health_uri() {
+    // Django refuses an unknown host with 400, and Rails with 403.
+    for (unknown_host, lookup, verdict) in [(400, 404, "warn"), (400, 401, "ok"), (403, 403, "ok")]
+    {
+        let upstream = Upstream::start(Script::on_request(move |exchange| {
+            let request = &exchange.request;
+            let status = match (request.header("host"), request.target.as_str()) {
+                (Some("shop.test"), "/me") => lookup,
+                (Some("shop.test"), _) => 200,
+                _ => unknown_host,
+            };
+            exchange.respond(status, &[("Content-Type", "text/html")], b"");
+        }));
+        let verdict_with = |health_uri: &str| {
+            let config = forward_auth_proxy(&upstream, JSON_ID)
+                .set("upstream", &format!("health_uri = '{health_uri}'"));
+            config.write();
+            check_status(&doctor(&config.file()).1, "forward-auth").to_owned()
+        };
+
+        assert_eq!(verdict_with("/health"), "warn");
+        assert_eq!(verdict_with("https://shop.test/health"), verdict);
+        assert_eq!(upstream.last_request().header("host"), Some("shop.test"));
+        assert_eq!(lookups(&upstream), 2);
+    }
 }
