@@ -328,7 +328,7 @@ pub(crate) async fn check_unknown_in_store(
         Err(error) => Finding::error(
             UNKNOWN_OUTCOMES,
             format!("cannot be counted: {}", with_sources(&error)),
-            "look for a lock or a high load in the store",
+            "look for a lock or a high load in the store, check its disk, or raise store.timeout",
         ),
     })
 }

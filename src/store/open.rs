@@ -184,7 +184,7 @@ pub async fn inspect(settings: &Settings) -> Vec<Finding> {
             "in memory: records are lost when oncegate exits, and retries then execute again",
             "set store.url = \"file:oncegate.db\" for a durable store",
         )],
-        Location::File(path) => embedded::inspect(path, settings.max_size),
+        Location::File(path) => embedded::inspect(path, settings.max_size, settings.timeout),
         Location::Postgres(address) => postgres::inspect(settings, address).await,
         Location::Redis(_) | Location::Sentinel(_) | Location::Cluster(_) => {
             redis::inspect(settings).await

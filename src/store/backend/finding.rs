@@ -1,6 +1,10 @@
 //! The findings that each backend's checks report to `oncegate doctor`. The checks modify no
 //! records and are safe to run on a store in use.
 
+/// The remedy for a store that is connected, but slower than `store.timeout`.
+pub(super) const SLOW_STORE: &str =
+    "check the load on the store and its disk, which must sync each write, or raise store.timeout";
+
 /// The result of one diagnostic check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {

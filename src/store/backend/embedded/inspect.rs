@@ -29,7 +29,10 @@ use super::{
 use crate::{
     BoxError,
     store::{
-        backend::{Row, Selection, finding::Finding},
+        backend::{
+            Row, Selection,
+            finding::{Finding, SLOW_STORE},
+        },
         checks::usage::format_mib,
     },
     sys,
@@ -49,7 +52,7 @@ const SYNC_DATA: [u8; 4096] = [0xA5; 4096];
 const SLOW_SYNC: Duration = Duration::from_millis(20);
 
 /// Checks the store at `path`. `max_size` is `store.max_size` in bytes.
-pub(in crate::store) fn inspect(path: &Path, max_size: u64) -> Vec<Finding> {
+pub(in crate::store) fn inspect(path: &Path, max_size: u64, timeout: Duration) -> Vec<Finding> {
     let directory = match parent_directory(path) {
         Ok(directory) => directory,
         Err(error) => return vec![unusable_file(path, &error.into())],
@@ -67,7 +70,7 @@ pub(in crate::store) fn inspect(path: &Path, max_size: u64) -> Vec<Finding> {
     };
 
     let free_space = check_free_space(directory);
-    let sync_latency = check_sync_latency(directory);
+    let sync_latency = check_sync_latency(directory, timeout);
     vec![file, file_system, free_space, sync_latency]
 }
 
@@ -209,7 +212,7 @@ fn check_free_space(directory: &Path) -> Finding {
     }
 }
 
-fn check_sync_latency(directory: &Path) -> Finding {
+fn check_sync_latency(directory: &Path, timeout: Duration) -> Finding {
     let check = "store sync";
     let times = match measure_syncs(directory) {
         Ok(times) => times,
@@ -227,6 +230,12 @@ fn check_sync_latency(directory: &Path) -> Finding {
         format_millis(max)
     );
 
+    if median > timeout {
+        return Finding::error(check, message, SLOW_STORE);
+    }
+    if max > timeout {
+        return Finding::warning(check, message, SLOW_STORE);
+    }
     if median > SLOW_SYNC {
         let remedy =
             "each execution waits for two syncs; move the store to a faster disk (store.url)";
@@ -267,4 +276,20 @@ fn measure_syncs(directory: &Path) -> io::Result<[Duration; SYNC_SAMPLES]> {
 
 fn format_millis(time: Duration) -> String {
     format!("{:.1} ms", time.as_secs_f64() * 1000.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::backend::finding::CheckStatus;
+
+    #[test]
+    fn disk_that_is_slower_than_the_timeout_fails() {
+        let directory = tempfile::tempdir().unwrap();
+
+        let finding = check_sync_latency(directory.path(), Duration::ZERO);
+
+        assert_eq!(finding.severity, CheckStatus::Error);
+        assert_eq!(finding.remedy, SLOW_STORE);
+    }
 }

@@ -143,9 +143,7 @@ impl Connector {
 
         timeout(limit, self.log_in_and_check(target, &candidates, schema))
             .await
-            .map_err(|_| {
-                ConnectError::new(Cause::Unreachable, format!("no reply within {limit:?}"))
-            })?
+            .map_err(|_| ConnectError::new(Cause::TimedOut, format!("no reply within {limit:?}")))?
     }
 
     /// Tells the address check that a connection has reached the primary `server`.

@@ -40,6 +40,8 @@ pub(super) enum Cause {
     /// The server did not reply. This precedes `ReadOnly` and `Unusable`, which may come from a
     /// standby while the primary is down, because the primary may come back.
     Unreachable,
+    /// Like `Unreachable`, but the server may only be slow.
+    TimedOut,
     /// The server is read-only, and another one may be or become the primary.
     ReadOnly,
     /// The server or its schema failed a check.
@@ -55,14 +57,22 @@ impl ConnectError {
     pub(super) fn is_failed_check(&self) -> bool {
         match self.cause {
             Cause::ReadOnly | Cause::Unusable => true,
-            Cause::Rejected | Cause::TooManyConnections | Cause::Busy | Cause::Unreachable => false,
+            Cause::Rejected
+            | Cause::TooManyConnections
+            | Cause::Busy
+            | Cause::Unreachable
+            | Cause::TimedOut => false,
         }
     }
 
     /// Returns whether the failure may end without a change of configuration.
     pub(super) fn is_transient(&self) -> bool {
         match self.cause {
-            Cause::Unreachable | Cause::TooManyConnections | Cause::Busy | Cause::ReadOnly => true,
+            Cause::Unreachable
+            | Cause::TimedOut
+            | Cause::TooManyConnections
+            | Cause::Busy
+            | Cause::ReadOnly => true,
             Cause::Rejected | Cause::Unusable => false,
         }
     }
@@ -73,6 +83,10 @@ impl ConnectError {
             Cause::Unreachable => {
                 "check store.url and that PostgreSQL is running; requests with a key get 503 \
                  until then"
+            }
+            Cause::TimedOut => {
+                "if the port can be reached, check the load on PostgreSQL and its disk, or raise \
+                 store.timeout"
             }
             Cause::TooManyConnections => {
                 "close other connections, or raise PostgreSQL's max_connections or the role's limit"
@@ -85,7 +99,9 @@ impl ConnectError {
     /// Returns the error of an operation that has no connection at all for this reason.
     pub(super) fn to_store_error(&self) -> StoreError {
         let cause = match self.cause {
-            Cause::Unreachable => return StoreError::Unreachable(self.message.clone().into()),
+            Cause::Unreachable | Cause::TimedOut => {
+                return StoreError::Unreachable(self.message.clone().into());
+            }
             Cause::Rejected => RefusalCause::Login,
             Cause::TooManyConnections => RefusalCause::TooManyConnections,
             Cause::Busy => RefusalCause::NotReady,

@@ -1,4 +1,4 @@
-//! The checks of `oncegate doctor` and of a reload. They write nothing, and do not create the
+//! The checks of `oncegate doctor` and of a reload. They leave no row behind, and do not create the
 //! schema.
 
 use std::{
@@ -18,7 +18,8 @@ use super::{
 };
 use crate::{
     store::{
-        OpenError, PostgresAddress, Settings, SslMode, backend::finding::Finding,
+        OpenError, PostgresAddress, Settings, SslMode,
+        backend::finding::{CheckStatus, Finding, SLOW_STORE},
         checks::address::Comparison,
     },
     tls::Verification,
@@ -43,6 +44,15 @@ const FIND_LOCK: &str = "
     WHERE l.mode IN ('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock')
     ORDER BY l.granted DESC
     LIMIT 1";
+
+/// A transaction that changes nothing, but whose commit waits for the disk.
+const TEST_COMMIT: &str = "
+    SET LOCAL search_path = pg_catalog, pg_temp;
+    SET LOCAL synchronous_commit = local;
+
+    INSERT INTO oncegate.records (namespace, id, state, written_at, expires_at)
+    VALUES ('', 'sync-test', 'released', now(), now());
+    DELETE FROM oncegate.records WHERE namespace = '' AND id = 'sync-test'";
 
 pub(in crate::store) async fn inspect(
     settings: &Settings,
@@ -69,6 +79,13 @@ pub(in crate::store) async fn inspect(
         check_replication(&server, address),
     ];
     findings.extend(check_tls(settings, address));
+
+    let has_failed = findings
+        .iter()
+        .any(|finding| finding.severity >= CheckStatus::Error);
+    if server.has_tables() && !has_failed {
+        findings.push(check_commit(&login.client, settings.timeout).await);
+    }
     findings
 }
 
@@ -140,15 +157,13 @@ fn check_schema(server: &Server) -> Finding {
 /// The other checks miss a lock, because they read only catalogs, and some locks allow reads.
 async fn check_locks(client: &Client, limit: Duration) -> Finding {
     let check = "store locks";
-    let not_checked = |reason| {
-        let remedy = "check the server's load, and that the role may read pg_locks";
-        Finding::warning(check, format!("cannot be checked: {reason}"), remedy)
-    };
+    let not_checked =
+        |reason, remedy| Finding::warning(check, format!("cannot be checked: {reason}"), remedy);
 
     let reply = match timeout(limit, client.simple_query(FIND_LOCK)).await {
         Ok(Ok(reply)) => reply,
-        Ok(Err(error)) => return not_checked(describe_error(&error)),
-        Err(_) => return not_checked(format!("no reply within {limit:?}")),
+        Ok(Err(error)) => return not_checked(describe_error(&error), "let the role read pg_locks"),
+        Err(_) => return not_checked(format!("no reply within {limit:?}"), SLOW_STORE),
     };
     let Some(lock) = first_value(&reply) else {
         return Finding::ok(check, "no table is locked");
@@ -157,6 +172,15 @@ async fn check_locks(client: &Client, limit: Duration) -> Finding {
     let remedy = "requests with a key get 503 until the lock ends: find the job, such as VACUUM \
                   FULL or REINDEX, in pg_stat_activity, and wait for it or cancel it";
     Finding::error(check, lock, remedy)
+}
+
+async fn check_commit(client: &Client, limit: Duration) -> Finding {
+    let check = "store sync";
+    match timeout(limit, client.simple_query(TEST_COMMIT)).await {
+        Ok(Ok(_)) => Finding::ok(check, format!("a commit took less than {limit:?}")),
+        Ok(Err(error)) => Finding::error(check, describe_error(&error), "see PostgreSQL's log"),
+        Err(_) => Finding::error(check, format!("a commit took over {limit:?}"), SLOW_STORE),
+    }
 }
 
 fn check_replication(server: &Server, address: &PostgresAddress) -> Finding {

@@ -21,7 +21,10 @@ use super::{
         slots::{ClusterView, SLOTS},
     },
 };
-use crate::store::{Location, RedisEndpoint, SentinelAddress, Settings, backend::finding::Finding};
+use crate::store::{
+    Location, RedisEndpoint, SentinelAddress, Settings,
+    backend::finding::{Finding, SLOW_STORE},
+};
 
 #[derive(Default)]
 struct Discovered {
@@ -32,25 +35,32 @@ struct Discovered {
 }
 
 impl Discovered {
-    fn failed(check: &str, error: NodeError) -> Self {
+    fn failed(finding: Finding) -> Self {
         Self {
             primaries: Vec::new(),
-            finding: Some(unreachable_finding(check, error)),
+            finding: Some(finding),
         }
     }
 }
 
 fn unreachable_finding(check: &str, error: NodeError) -> Finding {
     let remedy = match error {
-        NodeError::Unreachable(_) => {
-            "check store.url, the network, and that Redis is running and replies within \
-             store.timeout"
-        }
+        NodeError::Unreachable(_) => "check store.url, the network, and that Redis is running",
         NodeError::NotReady(_) => "requests with a key get 503 until this ends",
         // The message names the setting to change.
         NodeError::Unusable(_) => "",
     };
     Finding::unreachable(check, error.to_string(), remedy)
+}
+
+/// Returns the finding for a server that has accepted the connection, and then timed out.
+fn slow_finding(check: &str, options: &ConnectOptions) -> Finding {
+    let message = format!("connected, but no reply within {:?}", options.timeout);
+    let remedy = match options.tls {
+        Some(_) => format!("{SLOW_STORE}; also check that this is the TLS port"),
+        None => SLOW_STORE.to_owned(),
+    };
+    Finding::unreachable(check, message, remedy)
 }
 
 /// Inspects every primary, and every replica that a failover could promote.
@@ -144,7 +154,7 @@ async fn inspect_sentinels(address: &SentinelAddress, options: ConnectOptions) -
 
     let primary = match sentinel::select_primary(name, replies) {
         Ok(primary) => primary,
-        Err(error) => return Discovered::failed(check, error),
+        Err(error) => return Discovered::failed(unreachable_finding(check, error)),
     };
 
     let total = address.sentinels.len();
@@ -188,9 +198,16 @@ async fn inspect_cluster(seeds: &[(String, u16)], options: ConnectOptions) -> Di
     let check = "store cluster";
     let mut discovery = Discovery::new(seeds, options.clone());
     let replies = discovery.query_all(&cluster::view_query()).await;
+    let has_slow_seed = replies
+        .iter()
+        .any(|(_, reply)| reply.as_ref().is_err_and(RedisError::is_timeout));
+
     let view = match first_view(replies, &options) {
         Ok(view) => view,
-        Err(error) => return Discovered::failed(check, error),
+        Err(NodeError::Unreachable(_)) if has_slow_seed => {
+            return Discovered::failed(slow_finding(check, &options));
+        }
+        Err(error) => return Discovered::failed(unreachable_finding(check, error)),
     };
 
     let mut primaries: Vec<_> = view

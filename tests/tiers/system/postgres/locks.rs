@@ -1,4 +1,4 @@
-//! `oncegate doctor` fails while a maintenance job locks a table.
+//! `oncegate doctor` fails while a maintenance job locks a table, or the server is too slow.
 
 use super::{expect_service, proxy};
 use crate::support::{
@@ -35,4 +35,28 @@ fn doctor_fails_and_names_the_lock() {
     }
 
     expect_service(&proxy, &upstream, "after");
+}
+
+#[test]
+fn doctor_names_the_disk_and_the_timeout_of_a_slow_server() {
+    let (postgres, upstream) = (PostgresServer::start(), Upstream::payments());
+    let config = proxy(&upstream, &postgres.url());
+    drop(config.start());
+    let impatient = config.set("store", "timeout = '50ms'");
+    impatient.write();
+    let expect_advice = |check| {
+        let (_, rows) = doctor(&impatient.file());
+        assert_eq!(check_status(&rows, check), "fail", "{rows:?}");
+        for suspect in ["disk", "store.timeout"] {
+            assert!(row(&rows, check).contains(suspect), "{rows:?}");
+        }
+    };
+
+    postgres.set("commit_siblings", "0");
+    postgres.set("commit_delay", "100000");
+    expect_advice("store sync");
+
+    postgres.pause();
+    expect_advice("store");
+    postgres.resume();
 }

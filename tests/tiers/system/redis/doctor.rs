@@ -166,6 +166,29 @@ fn missing_append_only_file_gets_one_warning() {
 }
 
 #[test]
+fn slow_redis_is_told_from_a_stopped_one() {
+    let (mut redis, upstream) = (RedisServer::start(), Upstream::payments());
+    let config = Proxy::builder(&upstream).store(&redis.url());
+    let suspects = |check| {
+        let (code, rows) = write_config_and_run_doctor(&config);
+        assert_eq!(code, 69, "{rows:?}");
+        ["disk", "store.timeout", "store.url", "network"]
+            .into_iter()
+            .filter(|suspect| row(&rows, check).contains(suspect))
+            .collect::<Vec<_>>()
+    };
+
+    redis.command(&["CLIENT", "PAUSE", "60000", "WRITE"]);
+    assert_eq!(suspects("store sync"), ["disk", "store.timeout"]);
+
+    redis.pause();
+    assert_eq!(suspects("store"), ["disk", "store.timeout"]);
+
+    redis.kill();
+    assert_eq!(suspects("store"), ["store.url", "network"]);
+}
+
+#[test]
 fn checks_that_cannot_run_do_not_pass() {
     let (redis, upstream) = (RedisServer::start(), Upstream::payments());
     let rules = ["on", ">pw", "~*", "+@all", "-zrange", "-zinter", "-zunion"];

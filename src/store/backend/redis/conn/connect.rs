@@ -227,15 +227,18 @@ async fn dial(
     Ok(Box::new(encrypted))
 }
 
+/// The error for a late connection is not a timeout, which is kept for a server that is slow.
 async fn open_socket<S>(
     options: &ConnectOptions,
     connecting: impl Future<Output = io::Result<S>>,
 ) -> Result<S, RedisError> {
-    with_timeout(
-        options.timeout,
-        connecting.inspect_err(descriptors::observe),
-    )
-    .await
+    let limit = options.timeout;
+    let Ok(connected) = timeout(limit, connecting.inspect_err(descriptors::observe)).await else {
+        let text = format!("no connection within {limit:?}");
+        return Err(io::Error::new(io::ErrorKind::HostUnreachable, text).into());
+    };
+
+    Ok(connected?)
 }
 
 fn set_socket_options(stream: &TcpStream) -> io::Result<()> {

@@ -1,11 +1,11 @@
 //! Diagnostics for one Redis node: version, persistence, memory, replication, clock and
-//! permissions. `oncegate doctor` runs them, and they write nothing.
+//! permissions. `oncegate doctor` runs them, and they leave no key behind.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use redis::{RedisError, aio::MultiplexedConnection, cmd};
+use redis::{RedisError, aio::MultiplexedConnection, cmd, pipe};
 
-use super::unreachable_finding;
+use super::{slow_finding, unreachable_finding};
 use crate::store::{
     RedisEndpoint,
     backend::{
@@ -123,8 +123,7 @@ impl<'a> NodeInspector<'a> {
             Ok(connected) => connected,
             Err(error) => {
                 let error = detect_proxy(error, &self.endpoint, self.options).await;
-                let failure = preflight::classify_error(&error, self.options);
-                findings.push(unreachable_finding(&self.name, failure));
+                findings.push(self.failure(&self.name, &error));
                 return Vec::new();
             }
         };
@@ -138,6 +137,9 @@ impl<'a> NodeInspector<'a> {
         }
         findings.extend(self.clock(&info, info_ran_at));
         findings.push(self.permissions(&mut connection).await);
+        if self.role == Role::Primary {
+            findings.extend(self.slow_write(&mut connection).await);
+        }
 
         let replicas = ReplicaInfo::all(&info);
         replicas.iter().filter_map(ReplicaInfo::address).collect()
@@ -155,6 +157,30 @@ impl<'a> NodeInspector<'a> {
             info,
             info_ran_at: sent_at + round_trip / 2,
         })
+    }
+
+    fn failure(&self, check: &str, error: &RedisError) -> Finding {
+        if error.is_timeout() {
+            return slow_finding(check, self.options);
+        }
+        unreachable_finding(check, preflight::classify_error(error, self.options))
+    }
+
+    /// Tries a write, because reads do not wait for the disk. Other checks report a refusal.
+    async fn slow_write(&self, connection: &mut MultiplexedConnection) -> Option<Finding> {
+        let key = format!("{}:sync-test", self.options.namespace);
+        let mut write = pipe();
+        write
+            .cmd("SET")
+            .arg(&key)
+            .arg("")
+            .arg("EX")
+            .arg(1)
+            .del(&key);
+
+        let written = with_timeout(self.options.timeout, write.exec_async(connection)).await;
+        let is_slow = written.is_err_and(|error| error.is_timeout());
+        is_slow.then(|| slow_finding(&self.check_name("sync"), self.options))
     }
 
     fn check_name(&self, subject: &str) -> String {
@@ -356,10 +382,7 @@ impl<'a> NodeInspector<'a> {
         let test = acl::test(connection, self.options, acl::required(self.options));
         let result = match with_timeout(self.options.timeout, test).await {
             Ok(result) => result,
-            Err(error) => {
-                let failure = preflight::classify_error(&error, self.options);
-                return unreachable_finding(&check, failure);
-            }
+            Err(error) => return self.failure(&check, &error),
         };
 
         if !result.denied.is_empty() {
