@@ -623,7 +623,7 @@ tests:
               severity: ticket
             exp_annotations:
               summary: "The store of proxy-1 is more than half full"
-              description: "New keys will be rejected as it fills. Raise maxmemory or `store.max_size`, shorten `retention`, or look for records to purge with `oncegate keys purge --status 4xx --newer-than 1h --dry-run` (docs/guides/redis.md#sizing)."
+              description: "New keys will be rejected as it fills. Raise maxmemory with CONFIG SET, raise `store.max_size`, shorten `retention`, or look for records to purge with `oncegate keys purge --status 4xx --newer-than 1h --dry-run` (docs/guides/redis.md#sizing)."
               runbook: docs/troubleshooting.md#the-store-is-filling
 
   - interval: 1m
@@ -723,7 +723,7 @@ tests:
               severity: page
             exp_annotations:
               summary: "The instances of oncegate use 2 different stores"
-              description: "A retry that reaches an instance with another store executes again. Give all instances the same `store.url` and `store.namespace`. The label `id` of oncegate_store_info shows which of them differ."
+              description: "A retry that reaches an instance with another store executes again. Merge the stores with `oncegate migrate`, and then give all instances the same `store.url` and `store.namespace`. The label `id` of oncegate_store_info shows which of them differ."
               runbook: docs/troubleshooting.md#instances-use-different-stores
       - eval_time: 15m
         alertname: OncegateStoresDiffer

@@ -191,7 +191,8 @@ pub enum OpenError {
     /// Another process uses the file (exit code 73).
     #[error(
         "the store {} is in use by another process. Only one oncegate may use an embedded store: \
-         stop the other process, or set store.url to PostgreSQL or Redis to run several instances",
+         stop the other process, or move to PostgreSQL or Redis with `oncegate migrate` to run \
+         several instances",
         .0.display()
     )]
     InUse(PathBuf),

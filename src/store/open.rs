@@ -182,7 +182,7 @@ pub async fn inspect(settings: &Settings) -> Vec<Finding> {
         Location::Memory => vec![Finding::warning(
             "store",
             "in memory: records are lost when oncegate exits, and retries then execute again",
-            "set store.url = \"file:oncegate.db\" for a durable store",
+            "set store.url = \"file:oncegate.db\" for a durable store, which starts empty",
         )],
         Location::File(path) => embedded::inspect(path, settings.max_size, settings.timeout),
         Location::Postgres(address) => postgres::inspect(settings, address).await,

@@ -7,9 +7,10 @@ pub enum LossCause {
     /// A partition has no epoch.
     #[error(
         "Redis lost oncegate's metadata: it was flushed or restarted empty, a slot was reassigned \
-         without its keys, or an allkeys-* policy evicted the key. Set appendonly yes, use a \
-         dedicated Redis with maxmemory-policy noeviction, and fail over only to replicas that are \
-         in sync"
+         without its keys, or an allkeys-* policy evicted the key. Turn on appendonly and \
+         maxmemory-policy noeviction with CONFIG SET first, wait for the rewrite, and then change \
+         redis.conf (docs/guides/redis.md#change-a-redis-in-use). Fail over only to replicas that \
+         are in sync"
     )]
     EpochMissing,
     /// A partition has another epoch than this instance last read.
@@ -28,7 +29,7 @@ pub enum LossCause {
     /// Redis evicted keys.
     #[error(
         "Redis has evicted keys, possibly including oncegate records: set maxmemory-policy \
-         noeviction and use a dedicated Redis"
+         noeviction with CONFIG SET, or move to a dedicated Redis with `oncegate migrate`"
     )]
     Evicted,
     /// The Redis clock jumped forward, expiring records early.
@@ -41,7 +42,8 @@ pub enum LossCause {
     /// A claim disappeared while its request was executing.
     #[error(
         "a record was deleted or evicted from Redis before it expired, and others may be missing \
-         too: use a dedicated Redis with maxmemory-policy noeviction"
+         too: set maxmemory-policy noeviction with CONFIG SET, and leave a shared Redis with \
+         `oncegate migrate`"
     )]
     RecordMissing,
 }

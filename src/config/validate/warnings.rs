@@ -312,7 +312,7 @@ fn check_store(file: &ConfigFile, settings: &Settings, env: Env<'_>, sink: &mut 
             if env("KUBERNETES_SERVICE_HOST").is_some() {
                 let message = "the embedded store cannot be shared between Kubernetes pods";
                 let hint = "use a persistent volume with one replica and `strategy: Recreate`, or \
-                            use PostgreSQL or Redis";
+                            `oncegate migrate` to PostgreSQL or Redis";
                 sink.warning(span.clone(), message).hint(hint);
             }
         }

@@ -217,7 +217,7 @@ pub(crate) async fn look_up_stranger(
 
         let is_refusal = match head.status.as_u16() {
             401 | 422 => true,
-            // Rails refuses a `Host` that it does not know with such a page, as Django does with 400.
+            // Rails refuses an unknown `Host` with such a page, as Django does with 400.
             403 if authority.is_empty() && is_html(&head) => false,
             403 => true,
             _ => routes

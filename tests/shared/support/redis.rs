@@ -126,6 +126,12 @@ impl RedisServer {
         self.wait_until_up();
     }
 
+    /// Like `restart`, with other settings.
+    pub fn restart_with(&mut self, args: &[&str]) {
+        self.args = args.iter().map(|arg| (*arg).to_owned()).collect();
+        self.restart();
+    }
+
     /// Restarts the server on the same port with an empty database.
     pub fn restart_empty(&mut self) {
         self.kill();

@@ -7,6 +7,7 @@ mod config_check;
 mod failed_sync;
 mod index;
 mod redis;
+mod remedies;
 mod rolling_deploy;
 mod store_id;
 mod topologies;

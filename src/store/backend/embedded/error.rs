@@ -14,8 +14,8 @@ pub(super) enum FileError {
     #[error("{0}")]
     Location(&'static str),
     #[error(
-        "the file is not a valid oncegate store; set store.url to another file, or delete it if \
-         its creation was interrupted"
+        "the file is not a valid oncegate store; correct store.url, restore the file from a \
+         backup, or move it away to discard any keys in it"
     )]
     NotAStore,
     #[error(
@@ -70,7 +70,7 @@ pub(super) fn with_hint(error: &io::Error) -> String {
     const HINTS: [(io::ErrorKind, &str); 4] = [
         (
             io::ErrorKind::NotFound,
-            "the directory does not exist; create it",
+            "the directory does not exist; mount its volume, or create it for a new store",
         ),
         (
             io::ErrorKind::PermissionDenied,
@@ -78,7 +78,8 @@ pub(super) fn with_hint(error: &io::Error) -> String {
         ),
         (
             io::ErrorKind::ReadOnlyFilesystem,
-            "the file system is mounted read-only; put the store on a writable volume",
+            "the file system is mounted read-only; make it writable, or copy the store's \
+             directory to a writable volume",
         ),
         (
             io::ErrorKind::IsADirectory,

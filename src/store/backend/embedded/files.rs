@@ -13,8 +13,8 @@ use super::error::FileError;
 use crate::sys::{self, FileSystem};
 
 const IN_MEMORY: &str = "the store is on an in-memory file system, so a reboot loses all keys";
-const IN_CONTAINER: &str =
-    "the store is inside the container and will be deleted with it; put it on a volume";
+const IN_CONTAINER: &str = "the store is inside the container and will be deleted with it; stop \
+     the container, and copy the store's directory to a volume before you remove it";
 const SEPARATE_WAL: &str = "the write-ahead log is on a different file system from the store and \
      could be lost separately; mount the store's directory instead of the single file";
 
@@ -60,7 +60,7 @@ pub(super) fn check_file_system(file: &File) -> Result<Option<&'static str>, Fil
     match sys::file_system(file)? {
         FileSystem::Network => Err(FileError::Location(
             "the store is on a network file system, where locks and syncs are unreliable; use a \
-             local disk or Redis (store.url = \"redis://…\")",
+             local disk, and take any existing store file and its write-ahead log along",
         )),
         FileSystem::Shared => Ok(Some(
             "the store is on a shared file system that may not enforce locks between machines; \

@@ -40,6 +40,8 @@ use crate::{
 
 const MIB: u64 = 1 << 20;
 
+const MAKE_ROOM: &str = "free disk space, or move the store with `oncegate migrate`";
+
 const ACCESS_BY_OTHERS: u32 = 0o077;
 
 const SYNC_SAMPLES: usize = 20;
@@ -185,10 +187,10 @@ fn inspect_file_system(directory: &File) -> Finding {
     match check_file_system(directory) {
         Ok(None) => Finding::ok(check, "local"),
         Ok(Some(risk)) => {
-            let remedy = "set store.url to a path on a persistent local disk";
+            let remedy = "move the store to a persistent local disk with `oncegate migrate`";
             Finding::warning(check, risk, remedy)
         }
-        Err(FileError::Location(reason)) => Finding::error(check, reason, "change store.url"),
+        Err(FileError::Location(reason)) => Finding::error(check, reason, ""),
         Err(error) => Finding::warning(check, error.to_string(), ""),
     }
 }
@@ -202,8 +204,7 @@ fn check_free_space(directory: &Path) -> Finding {
     let mut space = SpaceLimits::new(max_size);
     space.refresh(directory);
     if let Some(low_capacity) = space.low_capacity(used) {
-        let remedy = "free disk space or change store.url";
-        return Finding::error(check, low_capacity.message, remedy);
+        return Finding::error(check, low_capacity.message, MAKE_ROOM);
     }
 
     match space.disk_free() {
@@ -237,8 +238,8 @@ fn check_sync_latency(directory: &Path, timeout: Duration) -> Finding {
         return Finding::warning(check, message, SLOW_STORE);
     }
     if median > SLOW_SYNC {
-        let remedy =
-            "each execution waits for two syncs; move the store to a faster disk (store.url)";
+        let remedy = "each execution waits for two syncs; move the store to a faster disk with \
+                      `oncegate migrate`";
         return Finding::warning(check, message, remedy);
     }
     Finding::ok(check, message)
@@ -247,7 +248,7 @@ fn check_sync_latency(directory: &Path, timeout: Duration) -> Finding {
 fn remedy_for_failed_write(error: &io::Error) -> &'static str {
     let kind = error.kind();
     if let io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded = kind {
-        "free disk space or change store.url"
+        MAKE_ROOM
     } else if kind == io::ErrorKind::PermissionDenied {
         "run this command as the user that runs oncegate, and give that user write access to the \
          directory"

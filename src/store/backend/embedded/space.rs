@@ -90,7 +90,7 @@ impl SpaceLimits {
             let reserve = format_mib(disk.reserve());
             let message = format!(
                 "the store's disk has {free} free, less than the {reserve} reserved for requests \
-                 in flight; free disk space or move the store (store.url)"
+                 in flight; free disk space or move the store with `oncegate migrate`"
             );
             return Some(LowCapacity {
                 reason: SuspendReason::LowDisk,

@@ -465,7 +465,7 @@ impl Writer {
         tracing::error!(
             file = %self.database.files.path.display(),
             "the store cannot be written: {reason}. New keys are rejected, but stored responses \
-             are still replayed. Free disk space or replace the disk, then restart oncegate"
+             are still replayed. Free disk space or repair the disk, then restart oncegate"
         );
         self.state = State::Frozen {
             reason: reason.to_owned(),

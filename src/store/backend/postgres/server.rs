@@ -194,9 +194,12 @@ impl Server {
             minimum_reader,
         }) = self.schema_versions()
         else {
-            let message = "the table oncegate.records was not created by oncegate (it has no \
-                schema version in its comment); use another database";
-            return Some(message.to_owned());
+            return Some(format!(
+                "the table oncegate.records was not created by oncegate, or has lost its comment; \
+                 after a restore without comments, run `COMMENT ON TABLE \
+                 oncegate.records IS 'oncegate schema version {SCHEMA_VERSION}'`, and otherwise \
+                 use another database"
+            ));
         };
         if !(minimum_reader..=version).contains(&SCHEMA_VERSION) {
             return Some(format!(
@@ -208,7 +211,8 @@ impl Server {
 
         if !self.is_complete {
             return Some(format!(
-                "oncegate.settings or a function of oncegate is missing; see {GUIDE}"
+                "oncegate.settings or a function of oncegate is missing; keep the schema, and run \
+                 only the missing statement of schema.sql ({GUIDE})"
             ));
         }
 

@@ -1,6 +1,9 @@
 //! Judges whether a Redis server keeps its records through a restart or a power failure.
 
-use super::{info::info_field, setting_warning::SettingWarning};
+use super::{
+    info::info_field,
+    setting_warning::{CHANGE_SETTING, SettingWarning},
+};
 use crate::store::backend::finding::Finding;
 
 /// The fields of `INFO` that are `ok` unless Redis has failed to write to disk.
@@ -34,12 +37,22 @@ pub(super) fn finding(check: String, info: &str, appendfsync: Option<&str>) -> F
         return Finding::warning(check, "not reported", "check your provider's settings");
     }
 
+    let is_rewriting = ["aof_rewrite_in_progress", "aof_rewrite_scheduled"]
+        .iter()
+        .any(|name| info_field(info, name) == Some("1"));
+
     match appendfsync {
+        _ if is_rewriting => Finding::warning(
+            check,
+            "the append-only file is being rewritten",
+            "if you have just turned it on, do not restart Redis until this has ended",
+        ),
         Some("always") => Finding::ok(check, "appendonly yes, appendfsync always"),
         Some(other) => {
             let message =
                 format!("appendfsync {other}: a power failure loses the most recent records");
-            Finding::warning(check, message, "set appendfsync always")
+            let remedy = format!("set appendfsync always: {CHANGE_SETTING}");
+            Finding::warning(check, message, remedy)
         }
         None => Finding::warning(
             check,
@@ -57,6 +70,7 @@ mod tests {
     #[test]
     fn only_a_synced_append_only_file_passes() {
         let failing_disk = "aof_enabled:1\r\naof_last_write_status:err\r\n";
+        let rewriting = "aof_enabled:1\r\naof_rewrite_in_progress:1\r\n";
 
         for (info, appendfsync, expected) in [
             ("aof_enabled:1\r\n", Some("always"), CheckStatus::Ok),
@@ -64,6 +78,7 @@ mod tests {
             ("aof_enabled:1\r\n", None, CheckStatus::Warning),
             ("aof_enabled:0\r\n", Some("always"), CheckStatus::Warning),
             ("", Some("always"), CheckStatus::Warning),
+            (rewriting, Some("always"), CheckStatus::Warning),
             (failing_disk, Some("always"), CheckStatus::Error),
         ] {
             let finding = finding(String::new(), info, appendfsync);

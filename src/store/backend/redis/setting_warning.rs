@@ -1,11 +1,18 @@
 //! The settings of a Redis server that are allowed but risky.
 
+/// How to change a setting of a Redis that may not keep its records through a restart.
+pub(super) const CHANGE_SETTING: &str = "change Redis with CONFIG SET, which needs no restart, and \
+     then in redis.conf or the container's command";
+
 /// One risky setting. The message names the risk and its remedy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum SettingWarning {
     #[error(
-        "a Redis restart can lose all records, and retries would execute again: set appendonly yes \
-         and appendfsync always"
+        "a Redis restart can lose all records, and retries would execute again. First run \
+         `CONFIG SET appendonly yes appendfsync always`. Wait for the rewrite, until \
+         `INFO persistence` shows `aof_rewrite_in_progress:0`, `aof_rewrite_scheduled:0` and \
+         `aof_last_bgrewrite_status:ok`. Only then put both settings in redis.conf or the \
+         container's command, or Redis restarts empty"
     )]
     NotDurable,
     /// The eviction policy is not known to be `noeviction`, and `store.allow_eviction` permits it.
@@ -20,8 +27,8 @@ pub(crate) enum SettingWarning {
     )]
     EvictingMetadata,
     #[error(
-        "Redis has no maxmemory and may be killed when the host runs out of memory: set maxmemory, \
-         with maxmemory-policy noeviction"
+        "Redis has no maxmemory and may be killed when the host runs out of memory: set maxmemory \
+         well above its usage, with maxmemory-policy noeviction"
     )]
     Unbounded,
     #[error(
@@ -54,12 +61,13 @@ impl SettingWarning {
         }
     }
 
-    /// Returns where the setting is changed.
+    /// Returns how the setting is changed.
     pub(crate) fn remedy(self) -> &'static str {
         match self {
-            Self::NotDurable | Self::Evicting | Self::EvictingMetadata | Self::Unbounded => {
-                "edit redis.conf"
+            Self::NotDurable => {
+                "keep to that order; see docs/guides/redis.md#change-a-redis-in-use"
             }
+            Self::Evicting | Self::EvictingMetadata | Self::Unbounded => CHANGE_SETTING,
             Self::ReplicasNotAwaited { .. }
             | Self::FewerReplicas { .. }
             | Self::MoreReplicas { .. } => {

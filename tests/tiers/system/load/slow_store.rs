@@ -54,7 +54,7 @@ fn default_timeout_suffices_for_a_store_that_needs_300_ms() {
     assert_eq!(upstream.executions_total(), 20);
 }
 
-/// Returns an API that holds `capacity` requests until the latch opens, and answers others with 503.
+/// Returns an API that holds `capacity` requests until the latch opens, and gives others 503.
 fn shedding_api(capacity: usize) -> (Upstream, Latch) {
     let (running, latch) = (AtomicUsize::new(0), Latch::new());
     let script_latch = latch.clone();

@@ -43,7 +43,7 @@ fn missing_append_only_file_is_a_note_until_it_is_turned_on() {
 
     let risks = report::durability_risks(&proxy);
     assert!(
-        risks.ends_with("set appendonly yes and appendfsync always"),
+        risks.contains("First run `CONFIG SET appendonly yes appendfsync always`"),
         "{risks}"
     );
     proxy.wait_log_text(&risks);

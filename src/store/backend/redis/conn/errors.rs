@@ -27,10 +27,7 @@ pub(crate) enum TopologyKind {
 
 /// The error codes that prove that a command was not applied, as `(code, remedy)`.
 const REFUSAL_CODES: [(&str, &str); 21] = [
-    (
-        "OOM",
-        "Redis is full: raise maxmemory, or use a dedicated Redis for oncegate",
-    ),
+    ("OOM", "Redis is full: raise maxmemory with CONFIG SET"),
     (
         "MISCONF",
         "Redis cannot write to disk: check its log, free space and data directory permissions",
@@ -90,7 +87,7 @@ const REFUSAL_CODES: [(&str, &str); 21] = [
     ),
     (
         "DENIED",
-        "Redis is in protected mode: set a Redis password, or set `protected-mode no`",
+        "Redis is in protected mode: set a Redis password or `protected-mode no` with CONFIG SET",
     ),
     ("EXECABORT", "Redis aborted a transaction"),
     (
@@ -118,7 +115,7 @@ const TOO_MANY_CLIENTS: &str = "max number of clients";
 const REFUSAL_PREFIXES: [(&str, &str); 9] = [
     (
         TOO_MANY_CLIENTS,
-        "raise maxclients in Redis, or close unused client connections",
+        "raise maxclients in Redis with CONFIG SET, or close unused client connections",
     ),
     ("The user executing the script can't", SCRIPT_PERMISSION),
     // Valkey and newer versions of Redis word a script's missing permission like this.

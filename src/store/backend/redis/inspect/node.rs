@@ -197,8 +197,8 @@ impl<'a> NodeInspector<'a> {
         let warnings = match checked {
             Ok(warnings) => warnings,
             Err(NodeError::Unusable(refusal)) => {
-                let remedy = "edit redis.conf or the [store] settings";
-                return vec![Finding::error(check, refusal.message, remedy)];
+                // The message has its own remedy.
+                return vec![Finding::error(check, refusal.message, "")];
             }
             Err(error @ (NodeError::Unreachable(_) | NodeError::NotReady(_))) => {
                 return vec![unreachable_finding(&self.name, error)];
@@ -263,7 +263,7 @@ impl<'a> NodeInspector<'a> {
         if evicted > 0 {
             let message =
                 format!("{evicted} keys were evicted, possibly including oncegate records");
-            let remedy = "set maxmemory-policy noeviction and raise maxmemory";
+            let remedy = "set maxmemory-policy noeviction and raise maxmemory, with CONFIG SET";
             return Finding::error(check, message, remedy);
         }
 
@@ -282,9 +282,15 @@ impl<'a> NodeInspector<'a> {
         );
         if percent >= SUSPEND_PERCENT {
             let message = format!("{message}: new keys get 503 above {SUSPEND_PERCENT} %");
-            Finding::error(check, message, "raise maxmemory or shorten `retention`")
+            Finding::error(
+                check,
+                message,
+                "raise maxmemory with CONFIG SET, or shorten `retention`",
+            )
         } else if percent >= MEMORY_WARNING_PERCENT {
-            let remedy = format!("raise maxmemory: new keys get 503 above {SUSPEND_PERCENT} %");
+            let remedy = format!(
+                "raise maxmemory with CONFIG SET: new keys get 503 above {SUSPEND_PERCENT} %"
+            );
             Finding::warning(check, message, remedy)
         } else {
             Finding::ok(check, message)
@@ -314,7 +320,8 @@ impl<'a> NodeInspector<'a> {
              is {required}"
         );
         let finding = if (online as u64) < u64::from(required) {
-            let remedy = "new keys get 503: restore the replicas, or lower store.wait_replicas";
+            let remedy = "new keys get 503: restore the replicas, or lower store.wait_replicas \
+                          and accept that a failover can lose records";
             Finding::error(check, message, remedy)
         } else if lag > MAX_LAG_SECONDS {
             Finding::warning(check, message, "check the replicas' network and load")

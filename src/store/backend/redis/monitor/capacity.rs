@@ -62,7 +62,8 @@ async fn test_write(
 
     match router.sender(&key).command(write).await {
         Err(StoreError::Refused(refusal)) if refusal.kind == RefusalKind::OutOfMemory => {
-            let message = "Redis rejected a write because it is out of memory: raise maxmemory";
+            let message = "Redis rejected a write because it is out of memory: raise maxmemory \
+                           with CONFIG SET";
             Ok(Some(LowCapacity {
                 reason: SuspendReason::Full,
                 message: message.to_owned(),
@@ -103,7 +104,8 @@ pub(crate) fn check_space(space: Option<Space>, was_full: bool) -> Option<LowCap
 
     let message = format!(
         "Redis is using {} of {} (maxmemory), and the rest is reserved for running executions: \
-         raise maxmemory, shorten retention, run `oncegate keys purge`, or use a dedicated Redis",
+         raise maxmemory with CONFIG SET, shorten retention, or move to a larger Redis with \
+         `oncegate migrate`. `oncegate keys purge` frees space too, but its keys can execute again",
         format_mib(used),
         format_mib(limit)
     );

@@ -137,8 +137,9 @@ fn eviction_error(policy: Option<&str>) -> NodeError {
 
     let text = format!(
         "maxmemory-policy is {policy}: Redis may evict records, and their retries would execute \
-         again. Set maxmemory-policy noeviction (with CONFIG SET and in redis.conf), use a \
-         dedicated Redis, or accept the risk with store.allow_eviction = true"
+         again. Set maxmemory-policy noeviction (with CONFIG SET and in redis.conf), move to a \
+         dedicated Redis with `oncegate migrate`, or accept the risk with \
+         store.allow_eviction = true"
     );
     NodeError::Unusable(text.into())
 }
