@@ -56,7 +56,7 @@ LABEL org.opencontainers.image.title="oncegate" \
 
 # The binary, an empty configuration file, the manual page and shell completions.
 COPY --from=program /out/root /
-COPY LICENSE-APACHE LICENSE-MIT /usr/share/doc/oncegate/
+COPY LICENSE-APACHE LICENSE-MIT LICENSE-THIRD-PARTY /usr/share/doc/oncegate/
 # The embedded store's directory. Mount a persistent volume here.
 COPY --from=program --chown=65532:65532 /out/state /var/lib/oncegate
 

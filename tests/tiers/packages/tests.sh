@@ -79,7 +79,7 @@ archive() {
     cmp "$folder/oncegate" "$artifacts/oncegate"
 
     local file
-    for file in LICENSE-{APACHE,MIT} SECURITY.md docs/installation.md \
+    for file in LICENSE-{APACHE,MIT,THIRD-PARTY} SECURITY.md docs/installation.md \
         docker/{oncegate.service,alerts.yaml,legacy_api.py} \
         src/store/backend/postgres/schema.sql; do
         cmp "$folder/$file" "$file"
@@ -104,6 +104,18 @@ installs() {
     expect "warnings about the unit" "" "$(grep oncegate <<<"$output" || true)"
 
     output=$(inside oncegate demo 2>&1) || fail "$title: $output"
+}
+
+carries_the_licences() {
+    local installed file
+    case $format in
+    deb) installed=$(cat "$root/usr/share/doc/oncegate/copyright") ;;
+    rpm) installed=$(cat "$root"/usr/share/licenses/oncegate/*) ;;
+    esac
+
+    for file in LICENSE-{APACHE,MIT,THIRD-PARTY}; do
+        [[ $installed == *"$(<"$file")"* ]] || fail "$title: the text of $file is not installed"
+    done
 }
 
 waits_for_configuration() {
@@ -261,6 +273,7 @@ fail_on_signals
 check "the archive is complete" archive
 for format in deb rpm; do
     check ".$format: installs, and runs the demo" installs
+    check ".$format: carries the licences, and the notices of linked code" carries_the_licences
     check ".$format: does not start before it is configured" waits_for_configuration
     check ".$format: serves under $(inside systemctl --version | sed -n '1s/ (.*//; 1p')" serves
     check ".$format: reloads, and reports an invalid file" reloads
