@@ -244,6 +244,10 @@ pub(super) struct Store {
     /// first key encrypts, and all keys decrypt. An entry `""` accepts unencrypted responses.
     #[schemars(extend("default" = ""))]
     pub(super) encryption_key: EncryptionKeys,
+    /// Whether to compress responses before encrypting them. A record's size can then [reveal a
+    /// secret](../guides/encryption.md#save-memory). Every instance reads both encodings.
+    #[schemars(extend("default" = false))]
+    pub(super) compress_encrypted: Located<bool>,
     /// Key for hashing record IDs, fingerprints and credentials. It has the same format as one
     /// `encryption_key`, and is required if that is set. Changing it changes every record ID, so it
     /// is not meant to be rotated.

@@ -85,8 +85,11 @@ pub(super) struct RowConverter {
 
 impl RowConverter {
     pub(super) fn new(settings: &Settings, budget: &MemoryBudget) -> Self {
+        let encoder =
+            RecordEncoder::new(&settings.keys).compress_encrypted(settings.compress_encrypted);
+
         Self {
-            encoder: Arc::new(RecordEncoder::new(&settings.keys)),
+            encoder: Arc::new(encoder),
             budget: budget.clone(),
             timeout: settings.timeout,
             read_permits: Semaphore::new(MAX_SECOND_READS),

@@ -24,6 +24,8 @@ pub struct Settings {
     pub assume_durable: bool,
     /// The keys that encrypt and decrypt stored responses.
     pub keys: Keyring,
+    /// Whether to compress responses before encrypting them.
+    pub compress_encrypted: bool,
     /// The key that record IDs, fingerprints and caller tags are hashed with.
     pub hash_key: HashKey,
     /// The size limit of the embedded or PostgreSQL store, in bytes. New claims are suspended above

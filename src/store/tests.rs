@@ -39,6 +39,7 @@ pub(crate) fn settings() -> Settings {
         allow_eviction: false,
         assume_noeviction: false,
         assume_durable: false,
+        compress_encrypted: false,
         keys: Keyring::none(),
         hash_key: HashKey::PLAIN,
         quarantine: QUARANTINE,

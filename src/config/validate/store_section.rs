@@ -47,6 +47,7 @@ pub(super) fn resolve(
         assume_noeviction: store.assume_noeviction.value,
         assume_durable: store.assume_durable.value,
         keys: store.encryption_key.keyring(),
+        compress_encrypted: store.compress_encrypted.value,
         hash_key,
         max_size: store.max_size.value.0,
         quarantine: store.quarantine.value.0,

@@ -89,7 +89,8 @@ impl Survey {
                     completed.push(Entry::new(id, row, page.requested_at));
                 }
 
-                if !has_decryptable_row && Encoding::of(&row.bytes) == Some(Encoding::Encrypted) {
+                let is_encrypted = Encoding::of(&row.bytes).is_some_and(Encoding::is_encrypted);
+                if !has_decryptable_row && is_encrypted {
                     match encoder.decode_prefix(id, &row.bytes) {
                         Ok(_) => has_decryptable_row = true,
                         Err(DecodeError::MissingKey(key)) => missing_key = Some(key),

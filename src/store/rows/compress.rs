@@ -4,8 +4,7 @@
 //! record up to the response │ response as an LZ4 block │ uncompressed response length (u32)
 //! ```
 //!
-//! Encrypted responses are never compressed, because the compressed length would leak information
-//! about the content. The *plain* encoding is that of [`codec`], without compression or encryption.
+//! The *plain* encoding is that of [`codec`], without compression or encryption.
 
 use bytes::Bytes;
 use oncegate_core::idempotency::{
@@ -52,16 +51,19 @@ pub(crate) fn compress(plain: &[u8], offset: usize) -> Option<Vec<u8>> {
     Some(out)
 }
 
+/// Returns the field with the uncompressed length, which ends a compressed `record`.
+pub(crate) fn length_field(record: &[u8]) -> Option<&[u8; 4]> {
+    if !Encoding::of(record)?.is_compressed() {
+        return None;
+    }
+    record.last_chunk()
+}
+
 /// Returns the uncompressed length of the response if `record` is compressed, and otherwise the
 /// length of `record`. Callers use it to avoid decompressing a large response that they do not
 /// need.
 pub(crate) fn decoded_len(record: &[u8]) -> usize {
-    if Encoding::of(record) == Some(Encoding::Compressed)
-        && let Some(length_field) = record.last_chunk()
-    {
-        return u32::from_be_bytes(*length_field) as usize;
-    }
-    record.len()
+    length_field(record).map_or(record.len(), |field| u32::from_be_bytes(*field) as usize)
 }
 
 /// Converts a compressed record back to the plain encoding, allocating at most its length plus
@@ -100,13 +102,16 @@ mod tests {
 
     use http::{HeaderName, HeaderValue, StatusCode};
     use oncegate_core::idempotency::{
-        Keyring, Record, State, StoreKey, StoredBody, StoredResponse, record::codec,
+        KeyId, Keyring, Record, State, StoreKey, StoredBody, StoredResponse, record::codec,
         samples::record,
     };
     use proptest::{collection::vec, prelude::*};
 
     use super::*;
-    use crate::store::rows::encoder::{RecordEncoder, tests::unhex};
+    use crate::store::rows::encoder::{
+        RecordEncoder,
+        tests::{fixture, fixture_key},
+    };
 
     const ID: RecordId = RecordId([0xA5; 32]);
 
@@ -163,15 +168,80 @@ mod tests {
         offset.unwrap().unwrap()
     }
 
+    /// Returns an encoder with `store.compress_encrypted` and the key of the fixtures.
+    fn compressing_and_encrypting() -> RecordEncoder {
+        RecordEncoder::new(&Keyring::new([Some(fixture_key())])).compress_encrypted(true)
+    }
+
     /// The fixture was produced by the C LZ4 library at a different compression level.
     #[test]
     fn golden_record_decompresses() {
-        let bytes = unhex(include_str!(
-            "../../../tests/fixtures/formats/v1/records/completed-compressed.hex"
-        ));
+        let bytes = fixture("completed-compressed");
 
         assert_eq!(Encoding::of(&bytes), Some(Encoding::Compressed));
         assert_eq!(decode(&bytes), Ok(completed(payments(40))));
+    }
+
+    /// The fixture is `completed-compressed`, encrypted with libsodium.
+    #[test]
+    fn golden_record_decrypts_and_decompresses_with_either_setting() {
+        let bytes = fixture("completed-compressed-encrypted");
+        assert_eq!(Encoding::of(&bytes), Some(Encoding::CompressedEncrypted));
+
+        for is_enabled in [false, true] {
+            let encoder = compressing_and_encrypting().compress_encrypted(is_enabled);
+            assert_eq!(encoder.decode(&ID, &bytes), Ok(completed(payments(40))));
+        }
+    }
+
+    #[test]
+    fn encryption_only_adds_its_overhead_to_a_compressed_response() {
+        let encoder = compressing_and_encrypting();
+        let record = completed(payments(800));
+        let unencrypted = encode(&record);
+
+        let bytes = encoder.encode(&ID, &record);
+
+        assert_eq!(bytes.len(), unencrypted.len() + 48);
+        assert_eq!(decoded_len(&bytes), decoded_len(&unencrypted));
+        assert!(!String::from_utf8_lossy(&bytes).contains("currency"));
+        assert_eq!(encoder.decode(&ID, &bytes.into()), Ok(record));
+    }
+
+    #[test]
+    fn encrypted_response_is_authenticated_before_it_is_decompressed() {
+        let encoder = compressing_and_encrypting();
+        let bytes = encoder.encode(&ID, &completed(payments(20)));
+        let nonce_offset = response_offset(&bytes) + KeyId::LEN;
+
+        for offset in 0..bytes.len() {
+            let truncated = Bytes::copy_from_slice(&bytes[..offset]);
+            assert!(encoder.decode(&ID, &truncated).is_err(), "{offset}");
+
+            let mut changed = bytes.clone();
+            changed[offset] ^= 1;
+            let error = encoder.decode(&ID, &changed.into()).unwrap_err();
+            if offset >= nonce_offset {
+                assert_eq!(error, DecodeError::DecryptionFailed(fixture_key().id()));
+            }
+        }
+    }
+
+    #[test]
+    fn encrypted_response_cannot_be_given_the_other_encoding() {
+        for (name, other) in [
+            ("completed-encrypted", Encoding::CompressedEncrypted),
+            ("completed-compressed-encrypted", Encoding::Encrypted),
+        ] {
+            let mut bytes = fixture(name).to_vec();
+            other.set(&mut bytes);
+
+            let decoded = compressing_and_encrypting().decode(&ID, &bytes.into());
+            assert_eq!(
+                decoded,
+                Err(DecodeError::DecryptionFailed(fixture_key().id()))
+            );
+        }
     }
 
     #[test]
@@ -204,20 +274,22 @@ mod tests {
     }
 
     #[test]
-    fn small_oversized_and_incompressible_responses_stay_plain() {
+    fn small_oversized_and_incompressible_responses_stay_uncompressed() {
         // The bodies are below `MIN_LEN`, random, and above `MAX_LEN`.
         for body in [payments(2), noise(64 << 10), payments(1_000)] {
             let record = completed(body);
 
             let bytes = encode(&record);
+            let encrypted = compressing_and_encrypting().encode(&ID, &record);
 
+            assert_eq!(Encoding::of(&encrypted), Some(Encoding::Encrypted));
             assert_eq!(bytes, codec::encode(&ID, &record));
             assert_eq!(decode(&bytes), Ok(record));
         }
     }
 
     #[test]
-    fn encryption_and_compression_are_exclusive() {
+    fn encrypted_response_is_not_compressed_by_default() {
         let record = completed(payments(100));
         let key = || Some(StoreKey::new([1; 32]));
         let encrypting = RecordEncoder::new(&Keyring::new([key()]));

@@ -1,10 +1,11 @@
 //! [`RecordEncoder`], which converts every record to and from its stored bytes.
 //!
-//! [`codec`] gives the *plain* encoding. With `store.encryption_key`, the encoder then encrypts the
-//! references and the response. Without it, the encoder may compress the response. The bytes before
-//! the response stay readable, and name the [`Encoding`] that was used.
+//! [`codec`] gives the *plain* encoding. The encoder may then compress the response. With
+//! `store.encryption_key`, it also encrypts the references and the response. The bytes before the
+//! response stay readable, and name the [`Encoding`] that was used. The length field that ends a
+//! compressed record stays readable too, so that a large response is decoded only if it is needed.
 //!
-//! An encrypted response is authenticated together with the record ID and all bytes before it, so
+//! An encrypted response is authenticated together with the record ID and all readable bytes, so
 //! it cannot be moved to another record or paired with another token, fingerprint, caller or
 //! timestamp. Records without a response, such as claims, are not authenticated: an attacker with
 //! write access could delete them anyway.
@@ -23,7 +24,7 @@ use oncegate_core::idempotency::{
 };
 
 use self::cipher::{Cipher, Decryptor, TRUNCATED};
-use super::compress::{compress, decompress, may_compress};
+use super::compress::{compress, decompress, length_field, may_compress};
 
 /// The domain separator in the associated data. Changing it makes stored responses undecryptable.
 const RESPONSE_DOMAIN: &[u8] = b"oncegate/response/v1";
@@ -37,6 +38,7 @@ pub(in crate::store) struct RecordEncoder {
     /// Decrypts with any configured key, including those that no longer encrypt.
     decryptor: Decryptor,
     accepts_plaintext: bool,
+    compresses_encrypted: bool,
 }
 
 impl RecordEncoder {
@@ -45,19 +47,36 @@ impl RecordEncoder {
             primary: keys.primary().map(Cipher::new),
             decryptor: Decryptor::new(keys),
             accepts_plaintext: keys.allows_plaintext(),
+            compresses_encrypted: false,
         }
     }
 
-    /// Encodes `record`. If encryption is enabled, encrypts the references and the response.
-    /// Otherwise compresses the response if worthwhile.
+    /// Sets `store.compress_encrypted`, which has no effect on decoding. It is off by default,
+    /// because a compressed length leaks information about the content.
+    pub(crate) fn compress_encrypted(mut self, is_enabled: bool) -> Self {
+        self.compresses_encrypted = is_enabled;
+        self
+    }
+
+    /// Encodes `record`, with compression and encryption as configured.
     ///
     /// # Panics
     /// Panics if the OS random number generator fails.
     pub(crate) fn encode(&self, id: &RecordId, record: &Record) -> Vec<u8> {
-        match &self.primary {
-            Some(cipher) => encode_encrypted(cipher, id, record),
-            None => encode_unencrypted(id, record),
+        let Some(cipher) = &self.primary else {
+            return compress_if_worthwhile(id, codec::encode(id, record));
+        };
+
+        let with_encrypted_references = encrypt_references(cipher, id, record);
+        let mut bytes = codec::encode(id, with_encrypted_references.as_ref().unwrap_or(record));
+        if record.state.response().is_none() {
+            return bytes;
         }
+
+        if self.compresses_encrypted {
+            bytes = compress_if_worthwhile(id, bytes);
+        }
+        encrypt_response(cipher, id, bytes.into())
     }
 
     /// Decodes the record stored under `id`.
@@ -68,7 +87,12 @@ impl RecordEncoder {
     pub(crate) fn decode(&self, id: &RecordId, bytes: &Bytes) -> Result<Record, DecodeError> {
         let mut record = match Encoding::of(bytes) {
             Some(Encoding::Encrypted) => {
-                let plain = self.decrypt_response(id, bytes)?;
+                let plain = self.decrypt_response(id, bytes, Encoding::Plain)?;
+                codec::decode(id, &plain)?
+            }
+            Some(Encoding::CompressedEncrypted) => {
+                let compressed = self.decrypt_response(id, bytes, Encoding::Compressed)?;
+                let plain = decompress(id, &compressed)?;
                 codec::decode(id, &plain)?
             }
             Some(Encoding::Compressed) => {
@@ -87,22 +111,23 @@ impl RecordEncoder {
         Ok(record)
     }
 
-    fn decrypt_response(&self, id: &RecordId, bytes: &Bytes) -> Result<Bytes, DecodeError> {
-        let Some(offset) = codec::response_offset(id, bytes)? else {
-            return Err(DecodeError::Corrupt(
-                "marked as encrypted but has no response",
-            ));
-        };
-        let (before_response, encrypted) = bytes.split_at_checked(offset).ok_or(TRUNCATED)?;
+    /// Reverses [`encrypt_response`], for a record that had the encoding `original` before.
+    fn decrypt_response(
+        &self,
+        id: &RecordId,
+        bytes: &Bytes,
+        original: Encoding,
+    ) -> Result<Bytes, DecodeError> {
+        let parts = Parts::of(id, bytes)?;
+        let associated = response_associated_data(id, parts.before_response, parts.length_field);
 
-        let mut plain = before_response.to_vec();
-        Encoding::Plain.set(&mut plain);
-        self.decryptor.append_decrypted(
-            &mut plain,
-            &response_associated_data(id, before_response),
-            encrypted,
-        )?;
-        Ok(plain.into())
+        let mut out = Vec::with_capacity(bytes.len());
+        out.extend_from_slice(parts.before_response);
+        original.set(&mut out);
+        self.decryptor
+            .append_decrypted(&mut out, &associated, parts.response)?;
+        out.extend_from_slice(parts.length_field);
+        Ok(out.into())
     }
 
     /// Fails if an unencrypted record should have been encrypted. A record without a response is
@@ -132,7 +157,7 @@ impl RecordEncoder {
         let mut record = codec::decode_without_response(id, prefix)?;
         decrypt_references(&self.decryptor, id, &mut record.details);
 
-        if Encoding::of(prefix) == Some(Encoding::Encrypted) {
+        if Encoding::of(prefix).is_some_and(Encoding::is_encrypted) {
             let offset = codec::response_offset(id, prefix)?.ok_or(TRUNCATED)?;
             let encrypted = prefix.get(offset..).ok_or(TRUNCATED)?;
             self.decryptor.check_key_is_known(encrypted)?;
@@ -157,32 +182,55 @@ impl RecordEncoder {
     }
 }
 
-fn encode_encrypted(cipher: &Cipher, id: &RecordId, record: &Record) -> Vec<u8> {
-    let with_encrypted_references = encrypt_references(cipher, id, record);
-    let record = with_encrypted_references.as_ref().unwrap_or(record);
-    let plain = codec::encode(id, record);
-    if record.state.response().is_none() {
-        return plain;
+/// An encoded record, divided into the part that encryption hides and those that stay readable.
+struct Parts<'a> {
+    before_response: &'a [u8],
+    response: &'a [u8],
+    /// This is empty unless the response is compressed.
+    length_field: &'a [u8],
+}
+
+impl<'a> Parts<'a> {
+    fn of(id: &RecordId, bytes: &'a Bytes) -> Result<Self, DecodeError> {
+        let Some(offset) = codec::response_offset(id, bytes)? else {
+            return Err(DecodeError::Corrupt(
+                "marked as encrypted but has no response",
+            ));
+        };
+        let (before_response, rest) = bytes.split_at_checked(offset).ok_or(TRUNCATED)?;
+        let length_field: &[u8] = length_field(bytes).map_or(&[], |field| field);
+
+        Ok(Self {
+            before_response,
+            response: rest.strip_suffix(length_field).ok_or(TRUNCATED)?,
+            length_field,
+        })
     }
+}
 
-    let plain = Bytes::from(plain);
-    let Ok(Some(offset)) = codec::response_offset(id, &plain) else {
-        // This is not expected, because `plain` was just encoded with a response.
-        return plain.into();
+/// Encrypts the response of a plain or compressed record.
+fn encrypt_response(cipher: &Cipher, id: &RecordId, bytes: Bytes) -> Vec<u8> {
+    let Ok(parts) = Parts::of(id, &bytes) else {
+        // This is not expected, because the record was just encoded with a response.
+        return bytes.into();
     };
-    let (before_response, response) = plain.split_at(offset);
+    let encoding = if parts.length_field.is_empty() {
+        Encoding::Encrypted
+    } else {
+        Encoding::CompressedEncrypted
+    };
 
-    let mut out = Vec::with_capacity(plain.len() + cipher::OVERHEAD);
-    out.extend_from_slice(before_response);
-    Encoding::Encrypted.set(&mut out);
+    let mut out = Vec::with_capacity(bytes.len() + cipher::OVERHEAD);
+    out.extend_from_slice(parts.before_response);
+    encoding.set(&mut out);
 
-    let associated = response_associated_data(id, &out);
-    cipher.append_encrypted(&mut out, &associated, response);
+    let associated = response_associated_data(id, &out, parts.length_field);
+    cipher.append_encrypted(&mut out, &associated, parts.response);
+    out.extend_from_slice(parts.length_field);
     out
 }
 
-fn encode_unencrypted(id: &RecordId, record: &Record) -> Vec<u8> {
-    let plain = codec::encode(id, record);
+fn compress_if_worthwhile(id: &RecordId, plain: Vec<u8>) -> Vec<u8> {
     if !may_compress(plain.len()) {
         return plain;
     }
@@ -196,8 +244,8 @@ fn encode_unencrypted(id: &RecordId, record: &Record) -> Vec<u8> {
     plain.into()
 }
 
-fn response_associated_data(id: &RecordId, before_response: &[u8]) -> Vec<u8> {
-    [RESPONSE_DOMAIN, &id.0, before_response].concat()
+fn response_associated_data(id: &RecordId, before_response: &[u8], length_field: &[u8]) -> Vec<u8> {
+    [RESPONSE_DOMAIN, &id.0, before_response, length_field].concat()
 }
 
 /// Returns a copy of `record` with encrypted references, or `None` if it has no readable ones. They

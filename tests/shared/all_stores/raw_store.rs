@@ -33,12 +33,12 @@ impl<'a> RawStore<'a> {
         }
     }
 
-    /// Returns the ID and the bytes of each record, in ID order. Large records are not supported.
+    /// Returns the ID and the bytes of each record, in ID order.
     pub(crate) fn records(&mut self) -> Vec<(String, Vec<u8>)> {
         let rows = match self {
             Self::Embedded(path) => sqlite(
                 path,
-                "SELECT lower(hex(id)) || '|' || hex(head) FROM records",
+                "SELECT lower(hex(id)) || '|' || hex(head) || hex(tail) FROM records",
             ),
             Self::Postgres(server) => lines(&server.sql(
                 "SELECT encode(id, 'hex'), encode(record, 'hex') FROM oncegate.records WHERE \
@@ -73,7 +73,9 @@ impl<'a> RawStore<'a> {
                 Self::Embedded(path) => {
                     sqlite(
                         path,
-                        &format!("UPDATE records SET head = x'{digits}' WHERE id = x'{id}'"),
+                        &format!(
+                            "UPDATE records SET head = x'{digits}', tail = NULL WHERE id = x'{id}'"
+                        ),
                     );
                 }
                 Self::Postgres(server) => {

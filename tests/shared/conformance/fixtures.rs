@@ -216,6 +216,7 @@ pub(crate) fn settings(location: Location) -> Settings {
         allow_eviction: false,
         assume_noeviction: false,
         assume_durable: false,
+        compress_encrypted: false,
         quarantine: QUARANTINE,
         hash_key: oncegate_core::idempotency::HashKey::PLAIN,
         max_size: MAX_SIZE,

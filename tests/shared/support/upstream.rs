@@ -767,3 +767,10 @@ pub fn incompressible_bytes(length: usize, seed: u64) -> Vec<u8> {
     };
     (0..length).map(|_| next()).collect()
 }
+
+/// Returns bytes that compression shrinks to about half of `length`.
+pub fn compressible_bytes(length: usize) -> Vec<u8> {
+    let mut bytes = incompressible_bytes(length / 2, 1);
+    bytes.resize(length, b' ');
+    bytes
+}

@@ -30,7 +30,7 @@ use crate::{
         redis::RedisServer,
         redis_topology::RedisCluster,
         sync::Latch,
-        upstream::{Script, Upstream, incompressible_bytes, refused_port},
+        upstream::{Script, Upstream, compressible_bytes, incompressible_bytes, refused_port},
     },
 };
 
@@ -50,6 +50,10 @@ fn upstream() -> (Upstream, Latch) {
             }
             "gateway" => exchange.respond(502, &[], b"bad gateway"),
             "medium" => exchange.respond(201, &[], &incompressible_bytes(6_000, 1)),
+            "compressible" => {
+                let length = key.rsplit('-').next().unwrap().parse().unwrap();
+                exchange.respond(201, &[], &compressible_bytes(length));
+            }
             "large" => exchange.respond(201, &[], &incompressible_bytes(300_000, 2)),
             _ => exchange.respond(201, &[], format!("paid {key}").as_bytes()),
         }
@@ -312,6 +316,33 @@ fn every_retry_gets_what_it_got_before(from: &Backend, to: &Backend) {
     proxy.send(&order("fresh")).assert_executed(201);
     assert_eq!(proxy.log_count("the store is new"), 0);
     latch.open();
+}
+
+#[test]
+fn compressed_and_encrypted_records_need_only_their_key() {
+    let (upstream, _) = upstream();
+    let source = Backend::embedded();
+    let destination = Backend::redis();
+    let old = with_keys(source.proxy(&upstream), &format!("{KEY:?}"))
+        .set("store", "compress_encrypted = true")
+        .buffer_responses();
+    let lengths = [3_000, 24_000, 60_000];
+    let keys = lengths.map(|length| format!("compressible-{length}"));
+    seed(&old, &keys);
+
+    let url = url_of(&source, &old);
+    let without_key = with_keys(destination.proxy(&upstream), "''");
+    expect_failure(&migrate(&url, &without_key, &[]), 1, "decrypts none");
+
+    let new = with_keys(destination.proxy(&upstream), &format!("{KEY:?}"));
+    expect_copied(migrate(&url, &new, &[]), 3, 0);
+
+    let proxy = new.start();
+    for (key, length) in keys.iter().zip(lengths) {
+        let replay = proxy.send(&order(key));
+        assert!(replay.assert_replayed(201).body == compressible_bytes(length));
+    }
+    assert_eq!(upstream.executions_total(), 3);
 }
 
 #[test]

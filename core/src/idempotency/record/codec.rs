@@ -13,7 +13,7 @@
 //! 50..82    fingerprint
 //! 82..114   caller tag (a hash of the caller's credentials)
 //! 114..122  start time in ms since the Unix epoch
-//! 122..123  encoding of the response: plain, encrypted or compressed
+//! 122..123  encoding of the response: plain, encrypted, compressed or both
 //! 123..     route name (length, UTF-8)
 //!           request details (length, fields), described at `encode_details`
 //! if C      response
@@ -26,7 +26,7 @@
 //!
 //! This module reads and writes only [plain](Encoding::Plain) responses. Such a response consists
 //! of the status (`u16`, 0 for none), the HTTP headers, the body kind and, for a full body, its
-//! bytes and trailers. The store may encrypt or compress it afterwards.
+//! bytes and trailers. The store may compress and encrypt it afterwards.
 //!
 //! Fixed-size integers are big-endian; lengths and counts are LEB128. Each plain record has exactly
 //! one representation. The time of the last write is not encoded: each backend tracks it
@@ -181,6 +181,8 @@ pub enum Encoding {
     Encrypted = 1,
     /// The response is compressed, by `store::rows::compress`.
     Compressed = 2,
+    /// The response is compressed, and then encrypted.
+    CompressedEncrypted = 3,
 }
 
 impl Encoding {
@@ -194,6 +196,22 @@ impl Encoding {
     pub fn set(self, record: &mut [u8]) {
         if let Some(byte) = record.get_mut(ENCODING_OFFSET) {
             *byte = self as u8;
+        }
+    }
+
+    /// Returns whether reading the response needs a key.
+    pub fn is_encrypted(self) -> bool {
+        match self {
+            Self::Encrypted | Self::CompressedEncrypted => true,
+            Self::Plain | Self::Compressed => false,
+        }
+    }
+
+    /// Returns whether reading the response needs decompression.
+    pub fn is_compressed(self) -> bool {
+        match self {
+            Self::Compressed | Self::CompressedEncrypted => true,
+            Self::Plain | Self::Encrypted => false,
         }
     }
 }

@@ -63,7 +63,7 @@ fn unknown(stored: Option<StoredResponse>) -> Record {
 }
 
 /// Decodes a fixture of hexadecimal digits, ignoring any other characters.
-pub(in crate::store::rows) fn unhex(text: &str) -> Bytes {
+fn unhex(text: &str) -> Bytes {
     let digits: Vec<u32> = text
         .chars()
         .filter_map(|digit| digit.to_digit(16))
@@ -74,7 +74,12 @@ pub(in crate::store::rows) fn unhex(text: &str) -> Bytes {
         .collect()
 }
 
-fn fixture(name: &str) -> Bytes {
+/// Returns the key of the encrypted fixtures, which is the bytes 0 to 31.
+pub(in crate::store::rows) fn fixture_key() -> StoreKey {
+    StoreKey::new(std::array::from_fn(|index| index as u8))
+}
+
+pub(in crate::store::rows) fn fixture(name: &str) -> Bytes {
     let root = env!("CARGO_MANIFEST_DIR");
     let path = format!("{root}/tests/fixtures/formats/v1/records/{name}.hex");
     unhex(&std::fs::read_to_string(path).unwrap())
@@ -84,9 +89,7 @@ fn fixture(name: &str) -> Bytes {
 /// implementation.
 #[test]
 fn golden_records_decrypt() {
-    // The key of the fixtures is the bytes 0 to 31.
-    let key_bytes = std::array::from_fn(|index| index as u8);
-    let encoder = encoder([Some(StoreKey::new(key_bytes))]);
+    let encoder = encoder([Some(fixture_key())]);
 
     for name in ["completed", "unknown-upstream-status"] {
         let encrypted = fixture(&format!("{name}-encrypted"));
@@ -336,15 +339,20 @@ fn longest_details_fit_in_a_summary_in_every_encoding() {
     };
     let with_response = unknown(Some(large_response)).state;
 
-    // The columns are the key, the record's state, and the encoding that results from them.
+    // The columns are the key, the record's state, and its encoding.
     for (key, state, encoding) in [
         (None, State::Claimed, Encoding::Plain),
         (Some(secret(1)), State::Claimed, Encoding::Plain),
         (Some(secret(1)), with_response.clone(), Encoding::Encrypted),
+        (
+            Some(secret(1)),
+            with_response.clone(),
+            Encoding::CompressedEncrypted,
+        ),
         (None, with_response, Encoding::Compressed),
     ] {
         let has_key = key.is_some();
-        let encoder = encoder([key]);
+        let encoder = encoder([key]).compress_encrypted(encoding.is_compressed());
         let record = with_longest_details(state);
 
         let bytes = Bytes::from(encoder.encode(&ID, &record));

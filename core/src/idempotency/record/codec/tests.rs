@@ -272,11 +272,12 @@ fn later_fields_are_limited_to_the_room_in_a_summary() {
 /// The store decrypts and decompresses a record's response before it calls [`decode`].
 #[test]
 fn only_a_plain_record_is_decoded() {
-    const UNDEFINED: u8 = 3;
+    const UNDEFINED: u8 = 4;
 
     for encoding in [
         Encoding::Encrypted as u8,
         Encoding::Compressed as u8,
+        Encoding::CompressedEncrypted as u8,
         UNDEFINED,
     ] {
         let mut bytes = encode_completed(response());
