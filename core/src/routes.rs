@@ -25,7 +25,7 @@ pub mod samples;
 mod template;
 mod when;
 
-use std::{cell::OnceCell, sync::Arc};
+use std::{cell::OnceCell, cmp::Ordering, slice, sync::Arc};
 
 pub use host::HostPattern;
 use http::Method;
@@ -69,6 +69,8 @@ pub struct Routed<'t> {
     pub body_limit: Option<u64>,
     /// Why each route with `when` that was tried has not been selected.
     pub failed: Vec<FailedCondition<'t>>,
+    /// The possible routes, if there are several.
+    undecided: Option<Vec<&'t Arc<Route>>>,
 }
 
 impl<'t> Routed<'t> {
@@ -78,6 +80,30 @@ impl<'t> Routed<'t> {
             admission,
             body_limit: None,
             failed: Vec::new(),
+            undecided: None,
+        }
+    }
+
+    fn possible_routes(&self) -> &[&'t Arc<Route>] {
+        self.undecided
+            .as_deref()
+            .unwrap_or(slice::from_ref(&self.route))
+    }
+
+    /// Returns whether this reading, with `%2F` inside a segment, is taken instead of `separated`.
+    ///
+    /// If a tie depends on an undecided `when`, a reading that is undecided wins. The proxy then
+    /// reads the body or refuses the request, instead of guessing its route.
+    fn wins_over(&self, separated: &Self) -> bool {
+        let wins_tie = |ours: &&Arc<Route>| {
+            let mut others = separated.possible_routes().iter();
+            others.all(|other| other.template().is_none() || ours.takes_requests_from(other))
+        };
+
+        match self.protection().cmp(&separated.protection()) {
+            Ordering::Greater => true,
+            Ordering::Equal => self.possible_routes().iter().any(wins_tie),
+            Ordering::Less => false,
         }
     }
 
@@ -212,31 +238,24 @@ impl RouteTable {
     ///
     /// # Encoded slashes
     /// Some upstreams treat `%2F` as a separator, and others as part of a segment. This function
-    /// first treats it as a separator. It uses the other interpretation in two cases:
+    /// takes the reading that protects more, where a refusal counts as enforcing. Between equals,
+    /// `%2F` is a separator, unless that gives the defaults, or the other route
+    /// [takes requests from](Route::takes_requests_from) that one.
     ///
-    /// - The request would be unprotected, and the other route requires a key.
-    /// - The other route is a `[[route]]` that does more for the request. Enforcing is more than
-    ///   shadowing, and shadowing is more than forwarding.
-    ///
-    /// For example, `/orders/a%2Fb` does not match `/orders/{id}` if it is read as `/orders/a/b`,
-    /// but the upstream may still give it to that handler.
+    /// `/orders/a%2Fb` therefore gets `/orders/{id}` instead of `/{*rest}`. Specificity alone must
+    /// not decide, because `/news/..%2Fhook` would then escape from `/hook` to `/news/{id}`.
     pub fn admit(&self, head: &RequestHead<'_>, body: Option<&Fields<'_>>) -> Routed<'_> {
-        let routed = self.admit_with_path(&canonical(head.target), head, body);
+        let separated = self.admit_with_path(&canonical(head.target), head, body);
+        let Some(other_path) = path::canonical_with_encoded_slashes(head.target) else {
+            return separated;
+        };
 
-        // A protected request keeps its route, whose settings determine its record ID. Otherwise,
-        // adding `key.required` to the alternative route could give a retry another record ID than
-        // the first attempt had, and the retry would execute again.
-        if routed.protection() != Protection::Enforced
-            && let Some(other_path) = path::canonical_with_encoded_slashes(head.target)
-        {
-            let alternative = self.admit_with_path(&other_path, head, body);
-            let does_more = alternative.protection() > routed.protection()
-                && alternative.route.template().is_some();
-            if alternative.route.requires_key(head.method) || does_more {
-                return alternative;
-            }
+        let in_segment = self.admit_with_path(&other_path, head, body);
+        if in_segment.wins_over(&separated) {
+            in_segment
+        } else {
+            separated
         }
-        routed
     }
 
     /// Selects a route for one interpretation of the request's path, and admits the request on it.

@@ -5,7 +5,7 @@
 //! path is ASCII, with all other bytes percent-encoded in uppercase.
 //!
 //! Upstreams disagree about `%2F`: some read `/a%2Fb` as two segments, and others as one. A path
-//! with `%2F` therefore has two canonical forms, and routing may try both.
+//! with `%2F` therefore has two canonical forms, and routing tries both.
 //!
 //! The literals in this file's functions are frozen: see `docs/upgrading.md`.
 
@@ -40,7 +40,7 @@ pub fn canonical(path: &str) -> Cow<'_, str> {
 /// Like [`canonical`], but leaves `%2F` inside its segment, as an upstream does if it splits before
 /// decoding. Returns `None` if the path has no `%2F`.
 pub(super) fn canonical_with_encoded_slashes(path: &str) -> Option<String> {
-    // Routing calls this for every unprotected request, and most paths have no escape at all.
+    // Routing calls this for every request, and most paths have no escape at all.
     if !path.contains('%') {
         return None;
     }

@@ -186,12 +186,18 @@ impl Route {
     /// Decides whether a request on this route is protected. With `key.per_path`, the key is then
     /// tied to the request's path, so that the same key on another path has another record.
     pub fn admit(&self, head: &RequestHead<'_>, body: Option<&Fields<'_>>) -> Admission {
-        let admission = decide::admit(&self.policy, head, body);
+        let mut admission = decide::admit(&self.policy, head, body);
         if self.policy.key.per_path {
-            self.apply_per_path(admission, head.target)
-        } else {
-            admission
+            admission = self.apply_per_path(admission, head.target);
         }
+
+        // The body may have been read within the larger limit of another route.
+        let limit = self.policy.max_request_body;
+        let is_too_large = body.is_some_and(|fields| fields.message.body.len() as u64 > limit);
+        if is_too_large && matches!(admission, Admission::Protect(_)) {
+            return Admission::Reject(Rejection::RequestTooLarge { limit });
+        }
+        admission
     }
 
     fn apply_per_path(&self, admission: Admission, target: &str) -> Admission {
@@ -235,8 +241,8 @@ impl Route {
         key: &IdempotencyKey,
         cause: &Rejection,
     ) -> bool {
-        // Routing took this request for protected, and so has not tried the other reading of `%2F`.
-        // That route might have found a real key.
+        // Routing took this request for protected when it compared the readings of `%2F`. The other
+        // route might have found a real key.
         let has_other_reading = path::canonical_with_encoded_slashes(head.target).is_some();
 
         key.is_request_hash()

@@ -20,6 +20,11 @@ impl Route {
         self
     }
 
+    fn mode(mut self, mode: Mode) -> Self {
+        self.policy.mode = mode;
+        self
+    }
+
     fn required(mut self) -> Self {
         self.policy.key.required = true;
         self
@@ -186,10 +191,7 @@ fn fields_are_read_for_both_meanings_of_an_encoded_slash() {
     }
 }
 
-/// `/orders/2024%2f113` matches `_defaults` if `%2F` is a separator, and `order` if it is not.
-/// `_defaults` protects a request with a key, which must stay there even if `order` requires a key,
-/// because the route determines its record ID. Only a request without a key moves to `order`, and
-/// is rejected.
+/// The route determines the record ID, so `key.required` must not change it.
 #[test]
 fn key_required_does_not_change_route_of_keyed_request() {
     let mut key_header = HeaderMap::new();
@@ -212,7 +214,7 @@ fn key_required_does_not_change_route_of_keyed_request() {
 
         let routed = table.admit(&with_key, None);
         assert!(matches!(routed.admission, Admission::Protect(_)));
-        assert_eq!(&*routed.route.name.0, "_defaults");
+        assert_eq!(&*routed.route.name.0, "order");
 
         let routed = table.admit(&without_key, None);
         let is_rejected = matches!(routed.admission, Admission::Reject(_));
@@ -420,33 +422,64 @@ fn custom_route_matcher_and_tie_order_affect_id_settings() {
     );
 }
 
-#[test]
-fn encoded_slash_goes_to_the_route_that_does_more() {
+/// Returns the name of the route that admits a POST with a key.
+fn admitting_route(table: &RouteTable, target: &str) -> String {
     let mut headers = HeaderMap::new();
     headers.insert("idempotency-key", HeaderValue::from_static("k1"));
     let head = RequestHead {
         method: &Method::POST,
         authority: "a",
-        target: "/orders/2024%2f113",
+        target,
         headers: &headers,
     };
 
-    for (order_mode, catch_all_mode, expected) in [
-        (Mode::Enforce, Mode::Enforce, "rest"),
-        (Mode::Enforce, Mode::Shadow, "order"),
-        (Mode::Enforce, Mode::Off, "order"),
-        (Mode::Shadow, Mode::Shadow, "rest"),
-        (Mode::Shadow, Mode::Off, "order"),
-        (Mode::Off, Mode::Shadow, "rest"),
-    ] {
-        let mut order = route("order", "/orders/{id}", POST);
-        order.policy.mode = order_mode;
-        let mut rest = route("rest", "/{*rest}", POST);
-        rest.policy.mode = catch_all_mode;
-        let table = table(vec![order, rest]);
+    table.admit(&head, None).route.name.to_string()
+}
 
-        let name = &*table.admit(&head, None).route.name.0;
-        assert_eq!(name, expected, "{order_mode:?} {catch_all_mode:?}");
+#[test]
+fn encoded_slash_goes_to_the_route_that_protects_more() {
+    for (weaker, stronger) in [
+        (Mode::Off, Mode::Shadow),
+        (Mode::Off, Mode::Enforce),
+        (Mode::Shadow, Mode::Enforce),
+    ] {
+        for (weaker_path, stronger_path) in [
+            ("/a/{id}", "/{*rest}"),
+            ("/{*rest}", "/a/{id}"),
+            ("/a/{id}", "/a/b/c"),
+            ("/a/b/c", "/a/{id}"),
+        ] {
+            let table = table(vec![
+                route("weaker", weaker_path, POST).mode(weaker),
+                route("stronger", stronger_path, POST).mode(stronger),
+            ]);
+
+            let name = admitting_route(&table, "/a/b%2Fc");
+            assert_eq!(name, "stronger", "{weaker_path} {weaker:?} {stronger:?}");
+        }
+    }
+}
+
+#[test]
+fn between_equals_an_encoded_slash_is_a_separator_unless_that_route_is_a_fallback() {
+    for mode in [Mode::Off, Mode::Shadow, Mode::Enforce] {
+        for (target, templates, expected) in [
+            ("/a/b%2Fc", &["/a/{id}"][..], "/a/{id}"),
+            ("/a/b%2Fc", &["/a/b/c"], "/a/b/c"),
+            ("/a/b%2Fc", &["/{*rest}", "/a/{id}"], "/a/{id}"),
+            ("/a/b%2Fc", &["/{*rest}", "/a/b/c"], "/a/b/c"),
+            ("/a/b%2Fc", &["/a/{id}", "/a/{x}/{y}"], "/a/{x}/{y}"),
+            ("/news/..%2Fhook", &["/news/{id}", "/hook"], "/hook"),
+            ("/news/a/..%2F..%2Fb", &["/news/a/{id}", "/{x}"], "/{x}"),
+        ] {
+            let routes = templates
+                .iter()
+                .map(|path| route(path, path, POST).mode(mode));
+            let mut table = table(routes.collect());
+            Arc::make_mut(&mut table.defaults).policy.mode = mode;
+
+            assert_eq!(admitting_route(&table, target), expected, "{mode:?}");
+        }
     }
 }
 

@@ -239,10 +239,8 @@ pub(super) fn select<'t>(
     // matches. If that is the only possible route, no earlier route was undecided.
     if let [route] = possible[..] {
         return Routed {
-            route,
-            admission: admit_selected(route, head, body),
-            body_limit: None,
             failed,
+            ..Routed::new(route, route.admit(head, body))
         };
     }
 
@@ -260,19 +258,8 @@ pub(super) fn select<'t>(
     if body.is_none() {
         routed.body_limit = largest_body_limit(&possible);
     }
+    routed.undecided = Some(possible);
     routed
-}
-
-fn admit_selected(route: &Route, head: &RequestHead<'_>, body: Option<&Fields<'_>>) -> Admission {
-    let admission = route.admit(head, body);
-
-    // The body may have been read within the larger limit of another route.
-    let limit = route.policy.max_request_body;
-    let is_too_large = body.is_some_and(|fields| fields.message.body.len() as u64 > limit);
-    if is_too_large && matches!(admission, Admission::Protect(_)) {
-        return Admission::Reject(Rejection::RequestTooLarge { limit });
-    }
-    admission
 }
 
 /// Admits a request that could belong to any of the `possible` routes, of which there are several.

@@ -115,15 +115,19 @@ pub(super) fn explain<'s>(settings: &'s Settings, request: &ExplainRequest) -> E
 /// is needed and small enough.
 fn route_request<'s>(settings: &'s Settings, request: &ExplainRequest) -> Routed<'s> {
     let head = request.head();
-    let without_body = settings.routes.admit(&head, None);
-
-    match limit_of_needed_body(&without_body) {
-        Some(limit) if request.body.len() as u64 <= limit => {
-            let fields = settings.routes.read_fields(&head, &request.body);
-            settings.routes.admit(&head, Some(&fields))
-        }
-        Some(_) | None => without_body,
+    let mut routed = settings.routes.admit(&head, None);
+    if limit_of_needed_body(&routed).is_none_or(|limit| request.body.len() as u64 > limit) {
+        return routed;
     }
+
+    let fields = settings.routes.read_fields(&head, &request.body);
+    if routed.body_limit.is_some() || routed.route.is_enforcing() {
+        return settings.routes.admit(&head, Some(&fields));
+    }
+
+    // A shadow route looks for its key while it forwards the body, so the route cannot change.
+    routed.admission = routed.route.admit(&head, Some(&fields));
+    routed
 }
 
 /// Returns the most bytes of the body that the proxy would read in order to route the request

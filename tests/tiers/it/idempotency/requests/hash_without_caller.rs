@@ -278,9 +278,9 @@ fn shadow_mode_tells_a_guest_from_a_user_who_is_logged_out() {
 fn encoded_slash_cannot_take_a_real_key_to_a_route_that_finds_no_caller() {
     let upstream = api_with_lookup(200, r#"{"id": "guest"}"#);
     let proxy = Proxy::builder(&upstream)
-        .route("name = 'refund'\npath = '/pay/{id}/refunds'\nscope = []")
+        .route("name = 'rest'\npath = '/{*rest}'\nscope = []")
         .route(&format!(
-            "name = 'rest'\npath = '/{{*rest}}'\n{HASH}\n{LOOKUP}"
+            "name = 'refund'\npath = '/pay/{{id}}/refunds'\n{HASH}\n{LOOKUP}"
         ))
         .start();
 
