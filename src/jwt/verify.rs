@@ -186,7 +186,6 @@ impl<'de> Visitor<'de> for Claims {
 
 impl Claims {
     /// Returns the issuer and the claims that can identify a caller.
-    /// Frozen: see `docs/upgrading.md`.
     fn into_identity(self) -> Result<VerifiedToken, TokenError> {
         let issuer = match self.0.get("iss") {
             None => String::new(),

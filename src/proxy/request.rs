@@ -69,7 +69,6 @@ pub(super) struct InboundHead {
 }
 
 impl RequestContext {
-    /// The names of the headers that this removes are frozen: see `docs/upgrading.md`.
     pub(super) fn new(
         proxy: Arc<Proxy>,
         config: Arc<ConfigSnapshot>,

@@ -73,7 +73,6 @@ pub(super) fn identity(certificate: &CertificateDer<'_>) -> ClientCertificate {
     read_names(certificate).unwrap_or(ClientCertificate::Unnamed)
 }
 
-/// Frozen: see `docs/upgrading.md`.
 fn read_names(certificate: &CertificateDer<'_>) -> Option<ClientCertificate> {
     let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
     let issuer = relative_names(certificate.issuer())?;
@@ -111,7 +110,7 @@ fn read_names(certificate: &CertificateDer<'_>) -> Option<ClientCertificate> {
 
 /// Returns a hash of each relative distinguished name (RFC 5280 §4.1.2.4), or `None` if one is
 /// malformed. This reads the DER, because `x509-parser` silently drops a malformed attribute and
-/// those after it, which would make different names equal. Frozen: see `docs/upgrading.md`.
+/// those after it, which would make different names equal.
 fn relative_names(name: &X509Name<'_>) -> Option<Vec<[u8; 32]>> {
     let mut hashes = Vec::new();
     for relative_name in children(name.as_raw())? {
@@ -187,7 +186,6 @@ fn decode_string(der: &[u8]) -> Option<String> {
         .collect()
 }
 
-/// Frozen: see `docs/upgrading.md`.
 fn hash(label: &str, parts: &[impl AsRef<[u8]>]) -> [u8; 32] {
     let mut digest = Digest::new("oncegate/certificate/v1");
     digest.part(label.as_bytes());

@@ -112,7 +112,6 @@ impl<'a> Message<'a> {
         }
     }
 
-    /// Frozen: see `docs/upgrading.md`.
     pub(super) fn typed_body(&self) -> Result<Body<'a>, ExtractError> {
         if has_content_encoding(self.headers) {
             return Err(ExtractError::Encoded);
@@ -168,7 +167,6 @@ impl<'a> Message<'a> {
 }
 
 /// The location of a value in a message. `FromStr` and `Display` use the configuration syntax.
-/// Frozen: see `docs/upgrading.md`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, derive_more::Display)]
 pub enum FieldSource {
     /// `header:NAME`: the header value, without surrounding whitespace.

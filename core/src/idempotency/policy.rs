@@ -81,7 +81,7 @@ impl ScopeSource {
     }
 
     /// Returns the part before the colon in the configuration, such as `header`. It is hashed into
-    /// record IDs and stored in the ID settings. Frozen: see `docs/upgrading.md`.
+    /// record IDs and stored in the ID settings.
     pub(crate) fn kind(&self) -> &'static str {
         match self {
             Self::Header(_) => "header",
@@ -95,7 +95,6 @@ impl ScopeSource {
     }
 
     /// Returns the header, cookie, parameter or JWT claim name. Header names are lowercase.
-    /// Frozen: see `docs/upgrading.md`.
     pub fn name(&self) -> &str {
         match self {
             Self::Header(name) | Self::TrustedHeader(name) => name.as_str(),

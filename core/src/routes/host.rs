@@ -72,13 +72,11 @@ impl HostPattern {
 }
 
 /// Returns the host of `authority`, without the port or a trailing dot.
-/// Frozen: see `docs/upgrading.md`.
 pub(super) fn from_authority(authority: &str) -> &str {
     let host = without_port(authority);
     host.strip_suffix('.').unwrap_or(host)
 }
 
-/// Frozen: see `docs/upgrading.md`.
 fn without_port(authority: &str) -> &str {
     match authority.rsplit_once(':') {
         Some((host, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => host,

@@ -6,8 +6,6 @@
 //!
 //! Upstreams disagree about `%2F`: some read `/a%2Fb` as two segments, and others as one. A path
 //! with `%2F` therefore has two canonical forms, and routing tries both.
-//!
-//! The literals in this file's functions are frozen: see `docs/upgrading.md`.
 
 use std::borrow::Cow;
 

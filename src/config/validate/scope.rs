@@ -192,7 +192,7 @@ fn check_caller_headers(rules: &Rules, sink: &mut Sink) {
 }
 
 /// Returns whether `source` identifies one user, unlike an API key that several users may share.
-/// Caller tags depend on the result, so it is frozen. See `docs/upgrading.md`.
+/// Caller tags depend on the result.
 fn identifies_user(source: &ScopeSource) -> bool {
     match source {
         ScopeSource::Header(_) | ScopeSource::Query(_) => false,

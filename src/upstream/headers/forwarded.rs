@@ -45,7 +45,7 @@ impl Pseudonym {
 }
 
 /// Returns whether `name` is `Forwarded`, `X-Forwarded*` or `X-Real-IP`, treating underscores as
-/// hyphens. Frozen: see `docs/upgrading.md`.
+/// hyphens.
 pub(crate) fn is_forwarding(name: &HeaderName) -> bool {
     const PREFIX: &str = "x-forwarded";
 

@@ -13,8 +13,6 @@
 //! JWTs. The ID covers only the issuer and the user, so the retry finds the record. The tag covers
 //! the whole token, so it differs, and the retry gets 409 `caller-changed`. A replay would be
 //! unsafe, because anyone can forge an unverified token for that user.
-//!
-//! The literals in this file's functions are frozen: see `docs/upgrading.md`.
 
 mod credential;
 mod header_names;

@@ -2,7 +2,7 @@
 //!
 //! Every part is prefixed with its length and every list with its count, so different sequences of
 //! parts never produce the same input. Each kind of hash starts with its own versioned prefix, the
-//! domain string. Stored hashes are frozen: see `docs/upgrading.md`.
+//! domain string.
 
 use sha2::{Digest as _, Sha256};
 

@@ -136,7 +136,7 @@ enum Scalar {
 
 impl Scalar {
     /// Reads `token`, which is one valid JSON value. Returns `None` if it has another type, is too
-    /// long, or contains a lone surrogate. Frozen: see `docs/upgrading.md`.
+    /// long, or contains a lone surrogate.
     fn parse(token: &[u8]) -> Option<Self> {
         // Decoding copies, so the length is limited first.
         if token.len() > MAX_TOKEN_BYTES {

@@ -6,8 +6,6 @@
 //!
 //! To *normalize* a body is to remove differences that do not change its meaning, such as the order
 //! of JSON members.
-//!
-//! The literals in this file's functions are frozen: see `docs/upgrading.md`.
 
 mod body;
 mod content_type;

@@ -119,7 +119,6 @@ impl IdempotencyKey {
         Self::validate(value, rules)
     }
 
-    /// Frozen: see `docs/upgrading.md`.
     pub(crate) fn request_hash(fingerprint: &[u8; 32]) -> Self {
         Self {
             text: format!("{REQUEST_HASH_PREFIX}{}", hex::encode(fingerprint)),
@@ -139,7 +138,7 @@ impl IdempotencyKey {
         self.is_request_hash().then_some(rules.window)
     }
 
-    /// Appends `part` to this key, forming a combined key. Frozen: see `docs/upgrading.md`.
+    /// Appends `part` to this key, forming a combined key.
     #[must_use]
     pub fn combine(self, part: Self) -> Self {
         Self {

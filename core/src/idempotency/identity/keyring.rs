@@ -31,7 +31,6 @@ impl StoreKey {
     }
 
     /// Derives the HMAC key for record IDs, fingerprints and caller tags.
-    /// Frozen: see `docs/upgrading.md`.
     pub fn hash_key(&self) -> HashKey {
         HashKey(Some(DerivedKey {
             store_key_id: self.id(),
@@ -44,7 +43,6 @@ impl StoreKey {
         self.derive("oncegate/encryption-key/v1")
     }
 
-    /// Frozen: see `docs/upgrading.md`.
     fn derive(&self, domain: &str) -> [u8; 32] {
         MacKey::new(&self.0).sign(domain, b"")
     }

@@ -44,7 +44,7 @@ impl<'a> Body<'a> {
     }
 
     /// Returns the content if it is text that starts like a JSON object or array, and is safe to
-    /// parse. It may still be malformed. Frozen: see `docs/upgrading.md`.
+    /// parse. It may still be malformed.
     pub(super) fn json_container(&self) -> Option<&'a str> {
         let is_container = matches!(self.content.trim_ascii_start(), [b'{' | b'[', ..]);
         if !is_container || is_nested_too_deeply(self.content) {
@@ -78,25 +78,22 @@ impl<'a> Body<'a> {
         }
     }
 
-    /// Frozen: see `docs/upgrading.md`.
     fn is_meant_as_json(&self) -> bool {
         self.resembles_json() || (self.media_type.ends_with(b"json") && !self.resembles_xml())
     }
 
     /// Returns whether a lenient parser could read the content as a JSON object or array. Such
-    /// parsers accept comments, which start with `/`. Frozen: see `docs/upgrading.md`.
+    /// parsers accept comments, which start with `/`.
     pub(crate) fn resembles_json(&self) -> bool {
         matches!(self.first_significant_byte(), Some(b'{' | b'[' | b'/'))
     }
 
-    /// Frozen: see `docs/upgrading.md`.
     pub(crate) fn resembles_xml(&self) -> bool {
         self.first_significant_byte() == Some(b'<')
     }
 
     /// Returns the first byte that is not whitespace. Many parsers detect UTF-16 and UTF-32, so
     /// this also skips the zero bytes and the byte order marks of those encodings.
-    /// Frozen: see `docs/upgrading.md`.
     fn first_significant_byte(&self) -> Option<u8> {
         let is_padding =
             |byte: u8| byte.is_ascii_whitespace() || matches!(byte, 0x00 | 0xFE | 0xFF);

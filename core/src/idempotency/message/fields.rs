@@ -40,7 +40,6 @@ pub(crate) struct Reading {
     pub(crate) range: Result<Option<Range<usize>>, ExtractError>,
 }
 
-/// Frozen: see `docs/upgrading.md`.
 fn is_set(value: &RawValue) -> bool {
     match value.get().strip_prefix('[') {
         Some(elements) => elements.trim_ascii_start() != "]",

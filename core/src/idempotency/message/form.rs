@@ -12,7 +12,6 @@ const MAX_PART_HEAD_BYTES: usize = 16 << 10;
 /// The decoded value of one field, or `None` if it is absent.
 type Value = Result<Option<String>, ExtractError>;
 
-/// Frozen: see `docs/upgrading.md`.
 pub(super) fn find_all(body: &Body<'_>, names: &[&str]) -> Result<Vec<Value>, ExtractError> {
     if body.media_type == b"application/x-www-form-urlencoded" {
         return Ok(url_encoded(body.content, names));
@@ -30,7 +29,7 @@ pub(super) fn find_all(body: &Body<'_>, names: &[&str]) -> Result<Vec<Value>, Ex
 }
 
 /// Returns the value of each of `names` in a body that may be a URL-encoded form with the wrong
-/// `Content-Type`. Frozen: see `docs/upgrading.md`.
+/// `Content-Type`.
 fn find_in_possible_form(body: &Body<'_>, names: &[&str]) -> Result<Vec<Value>, ExtractError> {
     // Another format can contain a URL with `&name=value`, which must not be mistaken for a field.
     // A form escapes whitespace, non-ASCII bytes and `<`, so this check excludes prose and XML.
@@ -49,7 +48,6 @@ fn find_in_possible_form(body: &Body<'_>, names: &[&str]) -> Result<Vec<Value>, 
     Ok(values)
 }
 
-/// Frozen: see `docs/upgrading.md`.
 pub(super) fn url_encoded(input: &[u8], names: &[&str]) -> Vec<Value> {
     // Decoding a name copies it, so a name is decoded only if its length allows it to be one of
     // `names`. An escape such as `%61` spells one byte with three.

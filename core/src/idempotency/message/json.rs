@@ -220,7 +220,7 @@ impl<'de> Visitor<'de> for ChildSelector<'_> {
 }
 
 /// Returns the lengths, in bytes, that `name` can have in JSON. Quotes add two bytes, and an escape
-/// turns one into six. Frozen: see `docs/upgrading.md`.
+/// turns one into six.
 fn quoted_lengths(name: &str) -> RangeInclusive<usize> {
     name.len() + 2..=6 * name.len() + 2
 }

@@ -6,8 +6,6 @@
 //!
 //! Parsing is strict, so that a body is rejected if different parsers could split it differently:
 //! delimiter lines must end in CRLF, and the delimiter must not appear anywhere else.
-//!
-//! The literals in this file's functions are frozen: see `docs/upgrading.md`.
 
 use memchr::memmem::{Finder, find};
 

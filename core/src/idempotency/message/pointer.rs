@@ -13,7 +13,6 @@ pub struct JsonPointer {
 
 impl JsonPointer {
     /// Parses `text`. The empty pointer selects the whole document.
-    /// Frozen: see `docs/upgrading.md`.
     ///
     /// # Errors
     /// Fails if `text` does not start with `/` or has an invalid `~` escape.
@@ -107,7 +106,6 @@ impl JsonPointer {
 }
 
 /// Returns a string decoded, an integer as it is written, and `None` for `null`.
-/// Frozen: see `docs/upgrading.md`.
 ///
 /// # Errors
 /// Fails if the value has another type or exceeds 1 MiB.

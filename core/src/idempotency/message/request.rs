@@ -62,7 +62,6 @@ pub fn single_header(
 }
 
 /// Returns what precedes a value's parameters, such as `text/xml` in `text/xml; charset=utf-8`.
-/// Frozen: see `docs/upgrading.md`.
 pub fn without_parameters(value: &[u8]) -> &[u8] {
     let first_piece = value.split(|&byte| byte == b';').next();
     trim_ows(first_piece.unwrap_or_default())
@@ -101,7 +100,7 @@ pub fn remove_headers(headers: &mut HeaderMap, is_removed: impl Fn(&HeaderName) 
 }
 
 /// Returns whether two lowercase header names are equal when `_` is treated as `-`. CGI, WSGI, Rack
-/// and PHP do not distinguish such names (RFC 3875 §4.1.18). Frozen: see `docs/upgrading.md`.
+/// and PHP do not distinguish such names (RFC 3875 §4.1.18).
 #[inline]
 pub fn is_same_name(one: &str, other: &str) -> bool {
     let fold = |byte: u8| if byte == b'_' { b'-' } else { byte };
@@ -109,7 +108,7 @@ pub fn is_same_name(one: &str, other: &str) -> bool {
 }
 
 /// Trims optional whitespace (spaces and tabs). The HTTP/1.1 parser already does this, but the
-/// HTTP/2 parser does not. Frozen: see `docs/upgrading.md`.
+/// HTTP/2 parser does not.
 pub fn trim_ows(mut value: &[u8]) -> &[u8] {
     while let [b' ' | b'\t', rest @ ..] = value {
         value = rest;
@@ -121,7 +120,7 @@ pub fn trim_ows(mut value: &[u8]) -> &[u8] {
 }
 
 /// Splits `value` at each `separator` outside a quoted string, and trims the pieces. Returns `None`
-/// if a quoted string is unterminated. Frozen: see `docs/upgrading.md`.
+/// if a quoted string is unterminated.
 pub(crate) fn split_unquoted(value: &[u8], separator: u8) -> Option<Vec<&[u8]>> {
     let mut pieces = Vec::new();
     let mut start = 0;
@@ -148,7 +147,6 @@ pub(crate) fn split_unquoted(value: &[u8], separator: u8) -> Option<Vec<&[u8]>> 
 }
 
 /// Unquotes a parameter value, if it is quoted. Returns `None` if the quoting is malformed.
-/// Frozen: see `docs/upgrading.md`.
 pub(crate) fn unquote(value: &[u8]) -> Option<Vec<u8>> {
     let Some(after_opening_quote) = value.strip_prefix(b"\"") else {
         if value.contains(&b'"') {
@@ -173,7 +171,6 @@ pub(crate) fn unquote(value: &[u8]) -> Option<Vec<u8>> {
     }
 }
 
-/// Frozen: see `docs/upgrading.md`.
 pub(crate) fn has_content_encoding(headers: &HeaderMap) -> bool {
     headers
         .get_all(header::CONTENT_ENCODING)
@@ -184,7 +181,6 @@ pub(crate) fn has_content_encoding(headers: &HeaderMap) -> bool {
 }
 
 /// Lowercases `authority` and removes an empty port or a default HTTP or HTTPS port.
-/// Frozen: see `docs/upgrading.md`.
 pub(crate) fn normalize_authority(authority: &str) -> Cow<'_, str> {
     let authority = match authority.rsplit_once(':') {
         Some((host, "80" | "443" | "")) => host,

@@ -85,7 +85,7 @@ pub(crate) fn ignored_fields(ignored: &[String]) -> impl Iterator<Item = FieldSo
 }
 
 /// Returns the text of a body without the nodes at the `ignored` paths, for its fingerprint. A path
-/// that is invalid or selects nothing has no effect. Frozen: see `docs/upgrading.md`.
+/// that is invalid or selects nothing has no effect.
 ///
 /// # Errors
 /// Fails if the body cannot be read as XML, or if an ignored node or an element that contains it is
@@ -119,13 +119,12 @@ pub(crate) fn without(fields: &Fields<'_>, ignored: &[String]) -> Result<String,
     Ok(kept)
 }
 
-/// Frozen: see `docs/upgrading.md`.
 fn is_qualified_name(name: &str) -> bool {
     name.splitn(2, ':').all(is_local_name)
 }
 
 /// Returns whether `name` has the form of an `NCName` (Namespaces in XML §3). Any non-ASCII
-/// character is accepted. Frozen: see `docs/upgrading.md`.
+/// character is accepted.
 fn is_local_name(name: &str) -> bool {
     let may_be_first = |first: char| !first.is_ascii_digit() && !matches!(first, '-' | '.');
     let is_name_byte =

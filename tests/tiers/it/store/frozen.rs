@@ -1,9 +1,9 @@
-//! Pins the lists, limits and constants from which record IDs, caller tags and fingerprints are
-//! derived. The sample stores cannot do that, because no sample notices a name that is added.
+//! Pins the constants and the logic from which record IDs, caller tags and fingerprints are derived.
 
-mod scan;
+mod constants;
+mod requests;
 
-use std::{collections::BTreeSet, path::Path};
+use std::path::Path;
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use http::{HeaderMap, HeaderName, header};
@@ -14,40 +14,9 @@ use oncegate_core::idempotency::{
     samples,
 };
 
-use self::scan::frozen_values;
-use crate::support::repo::{list_files, read_repo_file};
-
-const PINNED_VALUES: &str = "tests/fixtures/formats/v1/frozen-values.txt";
-
 const CONSEQUENCE: &str = "this can change record IDs, caller tags or fingerprints, so that \
                            retries execute again or are rejected after an upgrade; see \"Frozen \
                            values\" in docs/upgrading.md";
-
-#[test]
-fn marked_values_are_unchanged() {
-    let pinned: BTreeSet<String> = read_repo_file(PINNED_VALUES)
-        .lines()
-        .map(str::to_owned)
-        .collect();
-
-    let mut current = BTreeSet::new();
-    for file in [list_files("core/src", "rs"), list_files("src", "rs")].concat() {
-        let items = frozen_values(&read_repo_file(&file));
-        current.extend(items.iter().map(|item| format!("{file} {item}")));
-    }
-
-    let removed = pinned
-        .difference(&current)
-        .map(|line| format!("- {line}\n"));
-    let added = current
-        .difference(&pinned)
-        .map(|line| format!("+ {line}\n"));
-    let changes: String = removed.chain(added).collect();
-    assert!(
-        changes.is_empty(),
-        "the source differs from {PINNED_VALUES}:\n{changes}{CONSEQUENCE}"
-    );
-}
 
 /// This is the only list that may grow.
 #[test]

@@ -116,7 +116,6 @@ pub(super) fn scope_values<'a>(
     Ok(values)
 }
 
-/// Frozen: see `docs/upgrading.md`.
 fn read_credential<'a>(
     source: &ScopeSource,
     headers: &'a HeaderMap,
@@ -183,14 +182,13 @@ fn header_credential<'a>(
 }
 
 /// Detects `Bearer` or `Basic` with nothing after it, as sent by a client whose token is unset. Any
-/// other single word may be an API key. Frozen: see `docs/upgrading.md`.
+/// other single word may be an API key.
 fn is_lone_scheme(value: &[u8]) -> bool {
     value.eq_ignore_ascii_case(b"bearer") || value.eq_ignore_ascii_case(b"basic")
 }
 
 /// Detects `chunks-N` and `chunks:N`, also if quoted or percent-encoded. ASP.NET gives this value
 /// to a cookie that it has split into N others, so it is the same for many users.
-/// Frozen: see `docs/upgrading.md`.
 fn is_chunk_count(cookie: &[u8]) -> bool {
     const PREFIXES: [&[u8]; 4] = [b"chunks-", b"chunks:", b"chunks%3A", b"chunks%3a"];
 
@@ -248,7 +246,7 @@ fn single_parameter(
 /// header.
 ///
 /// A name without `=`, or with whitespace before `=`, also matches. Some servers accept those
-/// forms, so a repetition must not go undetected. Frozen: see `docs/upgrading.md`.
+/// forms, so a repetition must not go undetected.
 pub(super) fn single_cookie<'a>(
     headers: &'a HeaderMap,
     name: &str,
@@ -276,7 +274,6 @@ pub(super) fn single_cookie<'a>(
 }
 
 /// Joins all `Cookie` headers into one value, because HTTP/2 clients may split them.
-/// Frozen: see `docs/upgrading.md`.
 pub(crate) fn all_cookies(headers: &HeaderMap) -> Option<Cow<'_, [u8]>> {
     let mut lines = headers
         .get_all(header::COOKIE)

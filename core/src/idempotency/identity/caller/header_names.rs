@@ -82,7 +82,6 @@ pub(super) enum Kind {
 
 /// Classifies a header by the letters and digits of its name, so that `X-Tenant-Id` and `TenantId`
 /// are alike. Returns `None` if the name suggests neither a tenant nor a credential.
-/// Frozen: see `docs/upgrading.md`.
 pub(super) fn classify(name: &HeaderName) -> Option<Kind> {
     match name.as_str() {
         "forwarded" | "x-forwarded-host" => Some(Kind::Host),
@@ -97,7 +96,6 @@ pub(super) fn classify(name: &HeaderName) -> Option<Kind> {
     }
 }
 
-/// Frozen: see `docs/upgrading.md`.
 fn classify_by_words(name: &str) -> Option<Kind> {
     let mut all_letters = name.to_owned();
     all_letters.retain(|letter| letter.is_ascii_alphanumeric());

@@ -3,8 +3,6 @@
 //! A header such as `X-Tenant-Id` or `X-Auth-Token` can change whom the upstream acts for even if
 //! `scope` does not list it. Most such headers are *compared*: hashed into the caller tag, but not
 //! into the record ID. A retry in which one differs therefore finds the record and is rejected.
-//!
-//! The literals in this file's functions are frozen: see `docs/upgrading.md`.
 
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 

@@ -3,8 +3,6 @@
 //! This lets a retry with a refreshed token find its record instead of executing again. The
 //! unverified values never grant access: the record stores a hash of the whole token, and any other
 //! token for the same subject gets 409 `caller-changed`.
-//!
-//! The literals in this file's functions are frozen: see `docs/upgrading.md`.
 
 use std::fmt;
 

@@ -1,6 +1,4 @@
 //! Finds the user in the payload of an unverified JWT that has no usable `sub`.
-//!
-//! The literals in this file's functions are frozen: see `docs/upgrading.md`.
 
 use serde_json::Value;
 

@@ -14,8 +14,6 @@
 //! | `signer:signature` | `AWS alice:…` |
 //!
 //! `message_signature` reads a signature that has headers of its own.
-//!
-//! The literals in this file's functions are frozen: see `docs/upgrading.md`.
 
 use http::{HeaderMap, HeaderName};
 

@@ -20,7 +20,6 @@ pub struct UpstreamIdentity(pub(crate) [u8; 32]);
 
 impl UpstreamIdentity {
     /// Hashes `id`: a header value, the content of a JSON string, or the digits of a JSON integer.
-    /// Frozen: see `docs/upgrading.md`.
     pub fn new(id: &str) -> Self {
         let mut digest = Digest::new("oncegate/upstream-identity/v1");
         digest.part(id.as_bytes());
@@ -74,7 +73,7 @@ impl VerifiedToken {
 }
 
 impl ClaimValue {
-    /// Returns a name for the value's type. Frozen: see `docs/upgrading.md`.
+    /// Returns a name for the value's type.
     pub(super) fn kind(&self) -> &'static str {
         match self {
             Self::Text(_) => "text",

@@ -2,8 +2,6 @@
 //!
 //! A label such as `json` or `raw` is hashed before the body, so that bodies in different formats
 //! cannot collide.
-//!
-//! The literals in this file's functions are frozen: see `docs/upgrading.md`.
 
 use http::HeaderMap;
 

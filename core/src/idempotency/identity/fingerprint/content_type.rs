@@ -1,7 +1,5 @@
 //! Parses `Content-Type` for fingerprinting. The header is hashed as sent, except for a multipart
 //! boundary, which is left out because most clients choose a new one for each attempt.
-//!
-//! The literals in this file's functions are frozen: see `docs/upgrading.md`.
 
 use http::{HeaderMap, header};
 

@@ -1,7 +1,5 @@
 //! Normalizes `application/x-www-form-urlencoded` bodies (WHATWG URL §5.1, without the lossy
 //! conversion to text).
-//!
-//! The literals in this file's functions are frozen: see `docs/upgrading.md`.
 
 use std::borrow::Cow;
 

@@ -4,8 +4,6 @@
 //! because converting them to `f64` would make distinct large IDs equal. Input with repeated
 //! members, trailing text, a byte order mark or excessive nesting has no canonical form and is
 //! compared raw.
-//!
-//! The literals in this file's functions are frozen: see `docs/upgrading.md`.
 
 use std::ops::RangeInclusive;
 

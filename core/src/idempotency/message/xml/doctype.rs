@@ -2,8 +2,6 @@
 //!
 //! The check is strict, so that no parser can find an internal subset or the end of the declaration
 //! in another place.
-//!
-//! The literals in this file's functions are frozen: see `docs/upgrading.md`.
 
 use super::{ExtractError, WHITESPACE, is_qualified_name};
 

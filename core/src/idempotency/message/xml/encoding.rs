@@ -3,8 +3,6 @@
 //! The byte order mark, the `charset` parameter and the XML declaration can each name an encoding.
 //! Parsers disagree about their precedence, so a body is rejected if they lead to different texts.
 //! Only UTF-8, ISO-8859-1 (Latin-1) and US-ASCII are supported.
-//!
-//! The literals in this file's functions are frozen: see `docs/upgrading.md`.
 
 use std::borrow::Cow;
 

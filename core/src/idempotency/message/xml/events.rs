@@ -2,8 +2,6 @@
 //!
 //! quick-xml does the parsing, but leaves many of the checks of XML 1.0 to its caller. This module
 //! adds them, and bounds the memory that the parser uses.
-//!
-//! The literals in this file's functions are frozen: see `docs/upgrading.md`.
 
 use std::ops::Range;
 

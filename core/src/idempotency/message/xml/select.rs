@@ -315,7 +315,6 @@ impl<'d, 'p> Search<'d, 'p> {
 }
 
 /// Returns the position of `attribute`, from the space before its name to its closing quote.
-/// Frozen: see `docs/upgrading.md`.
 fn attribute_range(document: &str, attribute: &Attribute<'_>) -> Range<usize> {
     // The parser reports no positions of attributes, but returns slices of the document.
     let offset = |part: &str| part.as_ptr().addr() - document.as_ptr().addr();
@@ -329,7 +328,6 @@ fn has_collapsible_spaces(value: &str) -> bool {
     value.trim_matches(WHITESPACE).contains("  ")
 }
 
-/// Frozen: see `docs/upgrading.md`.
 fn trimmed(node: &Node) -> Node {
     let value = match &node.value {
         Ok(text) => Ok(text.trim_matches(WHITESPACE).to_owned()),
