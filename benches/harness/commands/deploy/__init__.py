@@ -1,7 +1,7 @@
 """Counts the payments that fail during a deploy or an outage, with and without oncegate.
 
 The API is a real gunicorn or uvicorn behind nginx. Fails if oncegate misses a target, or allows a
-duplicate or a false success. Takes twelve minutes.
+duplicate or a false success. Takes thirteen minutes.
 """
 
 import datetime
@@ -87,6 +87,8 @@ def measure(event, binary):
     with Deployment(event.api) as deployment:
         deployment.start_api()
         deployment.start_nginx()
+        if event.has_redis:
+            deployment.start_redis()
         if binary:
             deployment.start_oncegate(binary)
 

@@ -29,7 +29,7 @@ def send_payments(deployment, event):
         for number in range(count):
             sleep_until(started + number / event.payments_per_second)
             port = deployment.ports[number % len(deployment.ports)]
-            pauses = retry_pauses(number, end=started + seconds)
+            pauses = retry_pauses(number, end=started + seconds) if event.has_retries else []
             payments.append(pool.submit(pay, port, number, pauses))
 
         causing.result()

@@ -2,15 +2,18 @@
 
 import collections
 import json
+import signal
 import time
 from dataclasses import dataclass
+from pathlib import Path
 
 from harness.apps import APPS, PYTHON
 from harness.client import Request
 from harness.nginx import nginx_command
 from harness.oncegate import Oncegate
 from harness.payment import WITH_LOOKUP
-from harness.processes import Workspace, free_port
+from harness.processes import Workspace, free_port, run
+from harness.stores import Redis
 
 from .clients import sleep_until
 
@@ -47,6 +50,7 @@ class Deployment(Workspace):
         self.api_ports = [free_port() for _ in range(api.addresses)]
         self.api_processes = []
         self.ports = []
+        self.redis = None
         self.oncegate = None
 
     def start_api(self):
@@ -64,9 +68,18 @@ class Deployment(Workspace):
         )
         self.start(nginx_command(self, sites), self.ports[0])
 
+    def start_redis(self):
+        """Starts a Redis that syncs every write, and does so slowly during the fault `slow-sync`."""
+        library = self.directory / "slow_sync.so"
+        run("cc", "-shared", "-fPIC", "-o", library, Path(__file__).with_name("slow_sync.c"))
+
+        env = {"LD_PRELOAD": library, "SLOW_SYNC": self.directory / "slow-sync"}
+        self.redis = Redis(self, is_durable=True, env=env)
+
     def start_oncegate(self, binary):
         addresses = {
             "upstream.url": [f"http://127.0.0.1:{port}" for port in self.ports],
+            "store.url": self.redis.url if self.redis else None,
         }
         self.oncegate = Oncegate(self, binary, SETTINGS | addresses)
         self.ports = [self.oncegate.port]
@@ -91,6 +104,11 @@ class Deployment(Workspace):
         (self.directory / name).touch()
         time.sleep(seconds)
         (self.directory / name).unlink()
+
+    def stall_redis(self, seconds):
+        self.redis.process.child.send_signal(signal.SIGSTOP)
+        time.sleep(seconds)
+        self.redis.process.child.send_signal(signal.SIGCONT)
 
     def executions(self):
         """Returns how often the API has executed each payment, by its number."""

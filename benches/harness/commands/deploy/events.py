@@ -20,6 +20,9 @@ class Event:
     max_left: int = 0
     api: Api = field(default_factory=Api)
     payments_per_second: int = 20
+    has_retries: bool = True
+    # Otherwise oncegate uses its default, the embedded store.
+    has_redis: bool = False
     # Whether payments must fail without oncegate.
     is_outage: bool = True
 
@@ -45,6 +48,10 @@ def long_outage(title, cause, seconds):
 
 def broken_check(title, cause, **options):
     return Event(title, seconds=30, cause=cause, is_outage=False, **options)
+
+
+def slow_redis(title, cause, seconds):
+    return Event(f"{title}; nobody retries", seconds, cause, has_retries=False, has_redis=True, is_outage=False)
 
 
 EVENTS = {
@@ -75,4 +82,6 @@ EVENTS = {
         api=Api(GUNICORN + "--workers 1", addresses=4),
         payments_per_second=40,
     ),
+    "redis-is-slow": slow_redis("Each sync of Redis takes 300 ms, for 8 s", fault("slow-sync"), seconds=8),
+    "redis-stalls": slow_redis("Redis stalls for 3 s", Deployment.stall_redis, seconds=3),
 }
