@@ -15,6 +15,7 @@ from harness.testbed import Testbed
 ENCODINGS = {
     "unencrypted": WITHOUT_LOOKUP | {"store.encryption_key": None},
     "encrypted": WITHOUT_LOOKUP,
+    "encrypted and compressed": WITHOUT_LOOKUP | {"store.compress_encrypted": True},
 }
 
 
