@@ -3,13 +3,14 @@
 import enum
 import json
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Self
 
 from . import BenchmarkError
 from .client import Request
-from .processes import Process, in_parallel, run
+from .processes import Process, run
 from .stores import Store
 from .upstream import SMALL, Upstream
 
@@ -118,10 +119,11 @@ class Load:
 
         Raises a BenchmarkError if a request fails, or the upstream gets the wrong number of them.
         """
-        targets = [(server, self.prepare_keys(server)) for server in servers]
+        keys = [self.prepare_keys(server) for server in servers]
 
         before = Counters.read(servers)
-        totals = in_parallel(lambda target: self.send(*target), targets)
+        with ThreadPoolExecutor(len(servers)) as pool:
+            totals = list(pool.map(self.send, servers, keys))
         after = Counters.read(servers)
 
         for server, total in zip(servers, totals, strict=True):

@@ -8,7 +8,6 @@ import socket
 import subprocess
 import tempfile
 import time
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from . import BenchmarkError
@@ -147,12 +146,6 @@ def version(*command):
     result = subprocess.run(command, capture_output=True, text=True, check=False)
     found = re.search(r"\d+\.\d+(\.\d+)?", result.stdout + result.stderr)
     return found[0] if found else "?"
-
-
-def in_parallel(function, items):
-    """Returns the results of `function` for all `items`, each computed in its own thread."""
-    with ThreadPoolExecutor(len(items)) as pool:
-        return list(pool.map(function, items))
 
 
 def free_port():

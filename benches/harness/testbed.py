@@ -9,7 +9,7 @@ from .client import Request
 from .load import Server
 from .nginx import MAX_CONNECTIONS
 from .oncegate import Oncegate
-from .processes import Workspace, in_parallel
+from .processes import Workspace
 from .upstream import SMALL, Upstream
 
 # The settings for all requests but the usual payment. They have no keys and no access log.
@@ -68,11 +68,3 @@ class Testbed(Workspace):
             app=app,
             instance=instance,
         )
-
-    def oncegates(self, arguments):
-        """Calls `oncegate` with each value of a dictionary, and returns the proxies by its keys.
-
-        They start together, because each one waits for over ten seconds on an empty Redis.
-        """
-        proxies = in_parallel(lambda each: self.oncegate(*each), arguments.values())
-        return dict(zip(arguments, proxies, strict=True))

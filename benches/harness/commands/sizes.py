@@ -35,7 +35,7 @@ def measure_store(store, options):
     load = Load(options.seconds, PAYMENT)
 
     with Testbed(options.binary) as testbed:
-        proxies = testbed.oncegates({name: (store(testbed), settings) for name, settings in ENCODINGS.items()})
+        proxies = {name: testbed.oncegate(store(testbed), settings) for name, settings in ENCODINGS.items()}
         empty_sizes = {name: proxy.store.size() for name, proxy in proxies.items()}
         runs = alternate({name: Case(proxy) for name, proxy in proxies.items()}, load, options.rounds)
 

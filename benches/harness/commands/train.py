@@ -43,33 +43,34 @@ def main(options):
     loads = [replace(load, seconds=1) for load in PAYMENT_LOADS] if options.brief else PAYMENT_LOADS
 
     with Testbed(options.binary) as testbed:
-        train_payments(testbed, loads)
-        train_other_requests(testbed)
+        for store in (Redis, Embedded, Postgres):
+            train_payments(testbed, store, WITHOUT_LOOKUP, loads)
+        train_payments(testbed, Redis, WITH_LOOKUP, loads)
+        train_payments(testbed, Redis, WITH_JWT, loads, workers=2)
+
+        for store in (Redis, Embedded):
+            train_other_requests(testbed, store)
 
 
-def train_payments(testbed, loads):
-    several_workers = 2
-    instances = {store.name: (store(testbed), WITHOUT_LOOKUP | LONG_TIMEOUT) for store in (Redis, Embedded, Postgres)}
-    instances["a lookup"] = (Redis(testbed), WITH_LOOKUP | LONG_TIMEOUT)
-    instances["a JWT"] = (Redis(testbed), WITH_JWT | LONG_TIMEOUT, several_workers)
+def train_payments(testbed, store, settings, loads, workers=1):
+    log(f"training payments: {store.name}")
+    proxy = testbed.oncegate(store(testbed), settings | LONG_TIMEOUT, workers)
 
-    for name, proxy in testbed.oncegates(instances).items():
-        log(f"training payments: {name}")
-        for load in loads:
-            send(proxy, load)
-        send_http2(testbed, proxy)
-        write_profile(proxy)
+    for load in loads:
+        send(proxy, load)
+    send_http2(testbed, proxy)
+    write_profile(proxy)
 
 
-def train_other_requests(testbed):
-    for store in (Redis, Embedded):
-        log(f"training other requests: {store.name}")
-        proxy = testbed.oncegate(store(testbed), PLAIN | LONG_TIMEOUT)
-        for load in PLAIN_LOADS:
-            send(proxy, load)
-        send_conflicts(proxy)
-        send_http2(testbed, proxy)
-        write_profile(proxy)
+def train_other_requests(testbed, store):
+    log(f"training other requests: {store.name}")
+    proxy = testbed.oncegate(store(testbed), PLAIN | LONG_TIMEOUT)
+
+    for load in PLAIN_LOADS:
+        send(proxy, load)
+    send_conflicts(proxy)
+    send_http2(testbed, proxy)
+    write_profile(proxy)
 
 
 def attempts(load):

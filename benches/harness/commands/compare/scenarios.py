@@ -43,13 +43,13 @@ def latency(options):
 
 def persistence(options):
     with Testbed(options.binary) as testbed:
-        instances = {
-            "no persistence": (Redis(testbed), WITHOUT_LOOKUP),
-            "no persistence" + LOOKUP: (Redis(testbed), WITH_LOOKUP),
-            "`appendfsync always`": (Redis(testbed, is_durable=True), WITHOUT_LOOKUP),
-            "`appendfsync always`" + LOOKUP: (Redis(testbed, is_durable=True), WITH_LOOKUP),
+        proxies = {
+            "no persistence": testbed.oncegate(Redis(testbed), WITHOUT_LOOKUP),
+            "no persistence" + LOOKUP: testbed.oncegate(Redis(testbed), WITH_LOOKUP),
+            "`appendfsync always`": testbed.oncegate(Redis(testbed, is_durable=True), WITHOUT_LOOKUP),
+            "`appendfsync always`" + LOOKUP: testbed.oncegate(Redis(testbed, is_durable=True), WITH_LOOKUP),
         }
-        cases = oncegate_cases(Workload.FIRST, testbed.oncegates(instances))
+        cases = oncegate_cases(Workload.FIRST, proxies)
 
         title = "A usual payment, 1 connection, Redis with and without persistence"
         return section(title, measure_latency(testbed, cases, options))
@@ -92,12 +92,12 @@ def nginx_cases(testbed):
 
 
 def payment_cases(testbed):
-    stores = {store.name: (store(testbed), WITHOUT_LOOKUP) for store in (Redis, Postgres, Embedded)}
-    scopes = {"Redis" + LOOKUP: (Redis(testbed), WITH_LOOKUP), "Redis, `jwt:sub`": (Redis(testbed), WITH_JWT)}
-    proxies = testbed.oncegates(stores | scopes)
-
-    replaying = {name: proxies[name] for name in stores}
-    return oncegate_cases(Workload.FIRST, proxies) | oncegate_cases(Workload.REPLAY, replaying)
+    stores = {store.name: testbed.oncegate(store(testbed), WITHOUT_LOOKUP) for store in (Redis, Postgres, Embedded)}
+    scopes = {
+        "Redis" + LOOKUP: testbed.oncegate(Redis(testbed), WITH_LOOKUP),
+        "Redis, `jwt:sub`": testbed.oncegate(Redis(testbed), WITH_JWT),
+    }
+    return oncegate_cases(Workload.FIRST, stores | scopes) | oncegate_cases(Workload.REPLAY, stores)
 
 
 def plain_proxies(testbed):
