@@ -515,7 +515,7 @@ fn only_listeners_and_the_store_need_a_restart() {
     for line in [
         "url = 'memory:'",
         "namespace = 'x'",
-        "timeout = '1s'",
+        "timeout = '2s'",
         "allow_eviction = true",
         &keys,
     ] {
