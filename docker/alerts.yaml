@@ -242,7 +242,7 @@ groups:
           severity: page
         annotations:
           summary: "The instances of {{ $labels.job }} use {{ $value }} different stores"
-          description: "A retry that reaches an instance with another store executes again. Merge the stores with `oncegate migrate`, and then give all instances the same `store.url` and `store.namespace`. The label `id` of oncegate_store_info shows which of them differ."
+          description: "A retry that reaches an instance with another store executes again. Merge the stores (docs/guides/migrate.md), and then give all instances the same `store.url` and `store.namespace`. The label `id` of oncegate_store_info shows which of them differ."
           runbook: docs/troubleshooting.md#instances-use-different-stores
 
       - alert: OncegateBypassInUse
