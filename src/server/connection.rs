@@ -3,7 +3,7 @@
 mod http1;
 mod http2;
 
-use std::{convert::Infallible, sync::Arc};
+use std::{convert::Infallible, fmt::Display, sync::Arc};
 
 use futures_util::{FutureExt, future::BoxFuture};
 use http::{Request, Response};
@@ -13,7 +13,10 @@ use super::{
     Server, activity::Activity, activity_io::ActivityIo, client::Client, request::handle,
     socket::Transport,
 };
-use crate::proxy::{Settings, body::Body};
+use crate::{
+    proxy::{Settings, body::Body},
+    telemetry::LogLimiter,
+};
 
 type Io = ActivityIo<Transport>;
 
@@ -45,5 +48,21 @@ impl Connection<'_> {
         let client = Arc::clone(&self.client);
         let active = self.activity.begin_request();
         handle(proxy, client, active, request)
+    }
+
+    /// Counts and logs a request that never reaches the proxy, and therefore has no line in the
+    /// access log. `cause` must quote nothing from the request.
+    fn record_unparsable(&self, cause: impl Display) {
+        static WARNINGS: LogLimiter<60, (), 10> = LogLimiter::new();
+
+        self.server.proxy.metrics.unparsable_requests.inc();
+        if WARNINGS.allow() {
+            tracing::warn!(
+                client = self.client.peer.map(tracing::field::display),
+                %cause,
+                "rejected a request that cannot be parsed; see \
+                 docs/reference/http.md#unparsable-requests"
+            );
+        }
     }
 }

@@ -113,7 +113,7 @@ impl Metrics {
             unparsable_requests: register(
                 &mut registry,
                 "oncegate_unparsable_requests",
-                "HTTP/1 requests that were rejected because they could not be parsed",
+                "Requests that were rejected because they could not be parsed",
             ),
             certificate_expiry: register(
                 &mut registry,

@@ -16,7 +16,6 @@ use crate::{
         socket::SocketIo,
         timeouts::{StopReason, TimedConnection},
     },
-    telemetry::LogLimiter,
 };
 
 /// hyper panics if its HTTP/1 buffer is limited to less than this.
@@ -129,6 +128,7 @@ impl Connection<'_> {
         if let CloseReason::Failed(error) = reason
             && error.is_parse()
         {
+            // hyper's message is fixed text.
             self.record_unparsable(error);
         }
 
@@ -172,23 +172,6 @@ impl Connection<'_> {
         tokio::select! {
             () = lingering_close::close_with_shutdown(io, &self.server.drained) => {}
             () = self.server.proxy.shutdown.reached(Phase::GraceExpired) => {}
-        }
-    }
-
-    /// Counts and logs a request that hyper has rejected, and that therefore has no line in the
-    /// access log.
-    fn record_unparsable(&self, error: &hyper::Error) {
-        static WARNINGS: LogLimiter<60, (), 10> = LogLimiter::new();
-
-        self.server.proxy.metrics.unparsable_requests.inc();
-        if WARNINGS.allow() {
-            // hyper's message is fixed text, which quotes nothing from the request.
-            tracing::warn!(
-                client = self.client.peer.map(tracing::field::display),
-                cause = %error,
-                "rejected a request that cannot be parsed; see \
-                 docs/reference/http.md#unparsable-requests"
-            );
         }
     }
 }

@@ -1,17 +1,23 @@
 //! Serves a client connection over HTTP/2, and sends its GOAWAY at shutdown.
 
-use std::sync::Arc;
+use std::{convert::Infallible, sync::Arc};
 
-use hyper::{server::conn::http2, service::service_fn};
+use futures_util::FutureExt;
+use http::{HeaderMap, Request, Response, StatusCode, header};
+use hyper::{body::Incoming, server::conn::http2, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::sync::Notify;
 
 use super::{Connection, Io};
 use crate::{
-    proxy::body::SEND_BUFFER_BYTES,
+    proxy::body::{Body, SEND_BUFFER_BYTES},
     runtime::shutdown::Phase,
     server::{backlog::MAX_STREAMS, stall_timeout::StreamExecutor, timeouts::TimedConnection},
 };
+
+/// The limit that hyper applies to HTTP/1. Over HTTP/2, a header can take one byte to send and far
+/// more memory to keep.
+const MAX_HEADERS: usize = 100;
 
 impl Connection<'_> {
     pub(super) async fn serve_http2(&self, io: Io) {
@@ -38,7 +44,7 @@ impl Connection<'_> {
             if is_late {
                 request_from_late_client.notify_one();
             }
-            self.start_request(request)
+            self.start_stream(request)
         });
         let executor = StreamExecutor {
             timeout: activity.stall_timeout(),
@@ -73,4 +79,27 @@ impl Connection<'_> {
             let _ = timed.await;
         }
     }
+
+    fn start_stream(
+        &self,
+        request: Request<Incoming>,
+    ) -> impl Future<Output = Result<Response<Body>, Infallible>> + Send + use<> {
+        if has_too_many(request.headers()) {
+            self.record_unparsable("too many headers");
+            return reject_headers().left_future();
+        }
+        self.start_request(request).right_future()
+    }
+}
+
+async fn reject_headers() -> Result<Response<Body>, Infallible> {
+    let mut response = Response::default();
+    *response.status_mut() = StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE;
+    Ok(response)
+}
+
+/// `Cookie` counts once, because browsers send each cookie as its own field (RFC 9113 §8.2.3).
+fn has_too_many(headers: &HeaderMap) -> bool {
+    let further_cookies = || headers.get_all(header::COOKIE).iter().skip(1).count();
+    headers.len() > MAX_HEADERS && headers.len() - further_cookies() > MAX_HEADERS
 }

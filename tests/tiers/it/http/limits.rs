@@ -186,6 +186,33 @@ fn oversized_headers_are_431() {
 }
 
 #[test]
+fn over_100_headers_are_431_over_http2_with_cookie_counted_once() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).start();
+    let mut client = H2Client::connect(proxy.address());
+    let mut pay = |key: &str, other_headers: usize, cookies: usize| {
+        let mut request = H2Client::pay(key);
+        while request.headers_ref().unwrap().len() < other_headers {
+            request = request.header("a", "1");
+        }
+        for _ in 0..cookies {
+            request = request.header("cookie", "a=1");
+        }
+        client.send(request, b"").status
+    };
+
+    assert_eq!(pay("k1", 101, 0), 431);
+    assert_eq!(pay("k1", 1900, 0), 431);
+    assert_eq!(pay("k1", 100, 150), 431);
+    assert_eq!(upstream.requests().len(), 0);
+    proxy.wait_log_text("too many headers");
+
+    assert_eq!(pay("k1", 100, 0), 201);
+    assert_eq!(pay("k2", 99, 150), 201);
+    assert_eq!(upstream.executions_total(), 2);
+}
+
+#[test]
 fn target_over_64_kib_is_414() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream)

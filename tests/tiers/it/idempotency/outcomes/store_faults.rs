@@ -21,7 +21,6 @@ use crate::{
     support::{
         cancel::{cancel, expect_cancelled, payment},
         client::{Client, Req, Response},
-        h2_client::H2Client,
         h2_upstream::FrameUpstream,
         http1::DEADLINE,
         redis_topology::wait_for,
@@ -381,29 +380,6 @@ fn shutdown_cancels_the_retry_of_an_outcome_write() {
         ),
         (1, 1)
     );
-}
-
-#[test]
-fn claim_is_released_if_the_request_has_no_room_for_forwarding_headers() {
-    let upstream = Upstream::payments();
-    let setup = Setup::start(&upstream, "[server]\nmax_header_bytes = '2MiB'", []);
-
-    // Only HTTP/2 admits enough headers to fill a `HeaderMap`.
-    let mut request = H2Client::pay("k1");
-    let headers = request.headers_mut().unwrap();
-    let mut names = (0..).map(|index| http::HeaderName::try_from(format!("x-{index}")).unwrap());
-    while headers
-        .try_insert(names.next().unwrap(), http::HeaderValue::from(1))
-        .is_ok()
-    {}
-    assert_eq!(
-        H2Client::connect(&setup.proxy.address)
-            .send(request, b"")
-            .status,
-        400
-    );
-    assert_eq!(*setup.writes.lock(), [WriteKind::Claim, WriteKind::Release]);
-    assert_eq!(upstream.executions_total(), 0);
 }
 
 #[test]
