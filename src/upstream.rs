@@ -9,9 +9,10 @@
 //! with its own pools. [`headers`] rewrites messages for forwarding. The calling code is
 //! responsible for resending a request, and for all timeouts except `connect_timeout`.
 //!
-//! Two things keep requests from an address. Failed requests make the others *skip* it while there
-//! is an alternative (`passive_health`). Only a health check can mark it *down*, which no protected
-//! request overrides (`health_check`).
+//! Three things keep requests from an address. Failed requests make the others *skip* it while
+//! there is an alternative (`passive_health`). Only a health check can mark it *down*, which no
+//! protected request overrides (`health_check`). Nothing at all is sent while it is *in doubt*
+//! whether the address is still the API's (`host_name`).
 
 mod body;
 pub(crate) mod coding;
@@ -21,6 +22,7 @@ mod endpoints;
 mod error;
 pub(crate) mod headers;
 mod health_check;
+mod host_name;
 mod http1;
 mod http2;
 mod last_address;
@@ -266,7 +268,7 @@ impl Upstream {
     /// current runtime.
     pub fn new(settings: Settings) -> Self {
         Self {
-            endpoints: Endpoints::new(&settings, &[]),
+            endpoints: Endpoints::new(&settings, None),
             availability: Arc::default(),
             permits: Permits::new(settings.max_connections),
             uploads: Arc::default(),
@@ -276,10 +278,10 @@ impl Upstream {
     }
 
     /// Returns the client that replaces this one in a reload. It has new connections, but keeps the
-    /// waiters and what the health checks have found.
+    /// waiters and what is known about the addresses.
     pub(crate) fn reconfigure(&self, settings: Settings) -> Self {
         Self {
-            endpoints: Endpoints::new(&settings, &self.endpoints.all()),
+            endpoints: Endpoints::new(&settings, Some(&self.endpoints)),
             availability: Arc::clone(&self.availability),
             permits: Permits::new(settings.max_connections),
             uploads: Arc::clone(&self.uploads),
@@ -466,9 +468,29 @@ impl Upstream {
         !destination.needs_up() || self.is_up(endpoint)
     }
 
+    /// Tries the addresses of `destination`, and starts over if a lookup has replaced one. A
+    /// restricted request leaves that to its caller, because a new address needs a check first.
+    async fn connect_to_any(
+        &self,
+        destination: &Destination,
+        mut chosen: Option<Arc<Endpoint>>,
+        requirements: Requirements,
+        last_address: &LastAddress,
+    ) -> Result<Connection, ConnectError> {
+        loop {
+            match self
+                .try_each(destination, chosen, requirements, last_address)
+                .await
+            {
+                Err(ConnectError::Unlisted) if !destination.is_restricted() => chosen = None,
+                result => return result,
+            }
+        }
+    }
+
     /// Tries each address until one provides a pooled or a new connection. It starts with the
     /// address that the round-robin has `chosen`, if any, and continues with the healthiest.
-    async fn connect_to_any(
+    async fn try_each(
         &self,
         destination: &Destination,
         chosen: Option<Arc<Endpoint>>,
@@ -510,6 +532,8 @@ impl Upstream {
 
             match result {
                 Ok(connection) => return Ok(connection),
+                // The other candidates are out of date too.
+                Err(error @ ConnectError::Unlisted) => return Err(error),
                 // The last error is reported, except that a failure to open the socket replaces no
                 // earlier one. A host name often has an IPv6 address on which nothing listens, and
                 // its "connection refused" would hide, for example, a TLS error.

@@ -208,6 +208,7 @@ fn describe_lookup_error(error: &ConnectError) -> String {
         }
         ConnectError::ConnectTimeout
         | ConnectError::NoDescriptor(_)
+        | ConnectError::Unlisted
         | ConnectError::Down
         | ConnectError::Handshake(_)
         | ConnectError::Tls(_)

@@ -5,6 +5,7 @@
 
 use std::{io, path::Path, time::Duration};
 
+use futures_util::TryFutureExt;
 use rustix::net::sockopt;
 use tokio::{
     net::{TcpStream, UnixStream},
@@ -77,9 +78,14 @@ async fn connect_tcp(endpoint: &Endpoint) -> Result<TcpStream, ConnectError> {
         return Err(ConnectError::Resolve(reason));
     };
 
-    let stream = local_ports::connect(address)
-        .await
-        .map_err(ConnectError::from_io)?;
+    let connecting = local_ports::connect(address).map_err(ConnectError::from_io);
+    let stream = match &endpoint.name {
+        Some(name) => {
+            name.connect(address, endpoint.connect_timeout, connecting)
+                .await?
+        }
+        None => connecting.await?,
+    };
     set_socket_options(&stream);
     Ok(stream)
 }

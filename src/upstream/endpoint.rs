@@ -15,7 +15,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use http::HeaderValue;
@@ -25,6 +25,7 @@ use super::{
     ConnectError, ConnectionKind, ConnectionPurpose, HostPolicy, HttpVersion, Requirements, Reuse,
     Settings, Target,
     connect::{self, Transport},
+    host_name::HostName,
     http1::{Http1Checkout, Http1Connection, Uploads, pool::Pool},
     http2::{Http2Connection, Http2Pool},
     passive_health::PassiveHealth,
@@ -38,6 +39,9 @@ pub struct Endpoint {
     pub(super) target: Target,
     /// `None` for a Unix socket.
     pub(super) address: Option<SocketAddr>,
+    /// `None` unless the address comes from DNS.
+    pub(super) name: Option<Arc<HostName>>,
+    pub(super) connect_timeout: Duration,
     /// A replacement for the request's `Host` header. It is set if `Host` must name the upstream.
     /// A request is built before its address is chosen, so until then its `Host` names the first
     /// entry of `upstream.url`, as it was when the request arrived.
@@ -78,6 +82,8 @@ impl Endpoint {
         Self {
             target: target.clone(),
             address,
+            name: None,
+            connect_timeout: settings.connect_timeout,
             host_override,
             http: settings.http,
             tls: settings.tls.clone(),
@@ -88,6 +94,18 @@ impl Endpoint {
             passive_health,
             check_requested: Notify::new(),
         }
+    }
+
+    pub(super) fn listed_by(mut self, name: &Arc<HostName>) -> Self {
+        self.name = Some(Arc::clone(name));
+        self
+    }
+
+    /// Returns whether the address is [in doubt](super::host_name). Its connections are then not
+    /// reused, because the API may have gone without closing them.
+    fn is_in_doubt(&self) -> bool {
+        let listed = self.name.as_ref().zip(self.address);
+        listed.is_some_and(|(name, address)| name.is_in_doubt(address))
     }
 
     fn http2_pool(&self, purpose: ConnectionPurpose) -> &Http2Pool {
@@ -127,7 +145,7 @@ impl Endpoint {
         requirements: Requirements,
         now: Instant,
     ) -> Option<ConnectionKind> {
-        if requirements.reuse == Reuse::Forbidden {
+        if requirements.reuse == Reuse::Forbidden || self.is_in_doubt() {
             return None;
         }
 
@@ -160,9 +178,10 @@ impl Endpoint {
         let mut _connect_guard = None;
         if self.expects_http2(purpose) {
             let guard = self.http2_pool(purpose).connect_lock.lock().await;
-            if let Some(stream) = self
-                .http2_pool(purpose)
-                .reserve(requirements, Instant::now())
+            if !self.is_in_doubt()
+                && let Some(stream) = self
+                    .http2_pool(purpose)
+                    .reserve(requirements, Instant::now())
             {
                 return Ok(ConnectionKind::Http2(stream));
             }

@@ -20,16 +20,25 @@ use std::{
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
-use tokio::{net::lookup_host, sync::watch};
+use tokio::{
+    net::lookup_host,
+    sync::watch,
+    time::{sleep, timeout},
+};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{ConnectError, Endpoint, Settings, Target, passive_health::SkipState};
+use super::{
+    ConnectError, Endpoint, Settings, Target, host_name::HostName, passive_health::SkipState,
+};
 use crate::runtime::descriptors;
 
 /// The time between DNS lookups. The system resolver does not report the TTL of its answers.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
 
 const LOOKUP_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The time between DNS lookups if connections ask for them. Any client may be able to cause that.
+const MIN_LOOKUP_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long addresses stay in use while DNS lookups fail. The time is limited because a DNS outage
 /// cannot be told apart from a deleted name.
@@ -44,7 +53,15 @@ const MAX_FAILURES: u32 = 3;
 pub(super) struct Endpoints {
     table: Arc<Table>,
     turn: AtomicUsize,
-    lookup_tasks: Vec<AbortOnDropHandle<()>>,
+    lookup_tasks: Vec<LookupTask>,
+}
+
+/// The task that looks up the host name of `target`.
+#[derive(Debug)]
+struct LookupTask {
+    target: Target,
+    name: Arc<HostName>,
+    _task: AbortOnDropHandle<()>,
 }
 
 /// The addresses, shared with the lookup tasks that update them.
@@ -67,36 +84,48 @@ struct LastLookup {
 impl Endpoints {
     /// Starts a lookup task for each host name, which requires a runtime. Until its first answer, a
     /// name has the addresses that it has in `previous`, the endpoints from before a reload.
-    pub(super) fn new(settings: &Settings, previous: &[Arc<Endpoint>]) -> Self {
+    pub(super) fn new(settings: &Settings, previous: Option<&Self>) -> Self {
+        let old_endpoints = previous.map(Self::all).unwrap_or_default();
         let mut known = Vec::new();
         let mut named = Vec::new();
         for target in &settings.targets {
-            let endpoint = |address| Arc::new(Endpoint::new(target, address, settings));
+            let endpoint = |address| Endpoint::new(target, address, settings);
             match target {
                 Target::Unix(_) => known.push(endpoint(None)),
                 Target::Tcp { host, port } | Target::Tls { host, port } => {
                     if let Ok(ip) = host.parse::<IpAddr>() {
                         known.push(endpoint(Some(SocketAddr::new(ip, *port))));
                     } else {
-                        let resolved = previous.iter().filter(|old| old.target == *target);
-                        known.extend(resolved.map(|old| endpoint(old.address)));
-                        named.push((target, host.clone(), *port));
+                        let name = previous
+                            .and_then(|old| old.name_of(target))
+                            .unwrap_or_default();
+                        for old in old_endpoints.iter().filter(|old| old.target == *target) {
+                            known.push(endpoint(old.address).listed_by(&name));
+                        }
+                        named.push((target, name, host.clone(), *port));
                     }
                 }
             }
         }
         let table = Arc::new(Table {
-            endpoints: ArcSwap::from_pointee(known),
+            endpoints: ArcSwap::from_pointee(known.into_iter().map(Arc::new).collect()),
             ..Table::default()
         });
 
         let mut lookup_tasks = Vec::new();
-        for (target, host, port) in named {
+        for (target, name, host, port) in named {
             let lookup = move || lookup_host((host.clone(), port));
-            let resolving =
-                Arc::clone(&table).keep_resolved(target.clone(), settings.clone(), lookup);
-            let task = tokio::spawn(resolving);
-            lookup_tasks.push(AbortOnDropHandle::new(task));
+            let resolving = Arc::clone(&table).keep_resolved(
+                target.clone(),
+                Arc::clone(&name),
+                settings.clone(),
+                lookup,
+            );
+            lookup_tasks.push(LookupTask {
+                target: target.clone(),
+                name,
+                _task: AbortOnDropHandle::new(tokio::spawn(resolving)),
+            });
         }
 
         Self {
@@ -104,6 +133,14 @@ impl Endpoints {
             turn: AtomicUsize::new(0),
             lookup_tasks,
         }
+    }
+
+    fn name_of(&self, target: &Target) -> Option<Arc<HostName>> {
+        let task = self
+            .lookup_tasks
+            .iter()
+            .find(|task| task.target == *target)?;
+        Some(Arc::clone(&task.name))
     }
 
     pub(super) fn all(&self) -> Arc<Vec<Arc<Endpoint>>> {
@@ -229,6 +266,7 @@ impl Table {
     async fn keep_resolved<Lookup, Addresses>(
         self: Arc<Self>,
         target: Target,
+        name: Arc<HostName>,
         settings: Settings,
         lookup: impl Fn() -> Lookup,
     ) where
@@ -239,11 +277,19 @@ impl Table {
         let mut has_lookup_failed = false;
 
         loop {
-            let error = match lookup().await {
+            let current = name.begin_lookup();
+            let result = tokio::select! {
+                result = lookup() => result,
+                // A connection does not wait for a slow lookup that nobody has asked for.
+                () = name.wanted_after(current), if !current.is_wanted => continue,
+            };
+
+            let answer = match result {
                 Ok(addresses) => {
                     resolved_at = tokio::time::Instant::now();
-                    self.replace(&target, addresses.collect(), &settings);
-                    None
+                    let addresses: Vec<_> = addresses.collect();
+                    self.replace(&target, &name, &addresses, &settings);
+                    Ok(addresses)
                 }
                 Err(error) => {
                     descriptors::observe(&error);
@@ -255,25 +301,33 @@ impl Table {
                         );
                     }
                     if resolved_at.elapsed() >= MAX_ADDRESS_AGE {
-                        self.replace(&target, Vec::new(), &settings);
+                        self.replace(&target, &name, &[], &settings);
                     }
-                    Some(error.to_string())
+                    Err(error.to_string())
                 }
             };
-            has_lookup_failed = error.is_some();
-            self.record_lookup(&target, error);
+            has_lookup_failed = answer.is_err();
+            self.record_lookup(&target, answer.as_ref().err().cloned());
+            name.end_lookup(current, answer);
 
             let delay = if has_lookup_failed {
                 LOOKUP_RETRY_DELAY
             } else {
                 LOOKUP_INTERVAL
             };
-            tokio::time::sleep(delay).await;
+            sleep(MIN_LOOKUP_INTERVAL).await;
+            let _ = timeout(delay - MIN_LOOKUP_INTERVAL, name.wanted_after(current)).await;
         }
     }
 
     /// Sets the addresses of `target`. An address that it already had keeps its connections.
-    fn replace(&self, target: &Target, addresses: Vec<SocketAddr>, settings: &Settings) {
+    fn replace(
+        &self,
+        target: &Target,
+        name: &Arc<HostName>,
+        addresses: &[SocketAddr],
+        settings: &Settings,
+    ) {
         let is_obsolete = |endpoint: &Endpoint| {
             let is_listed = endpoint
                 .address
@@ -285,12 +339,13 @@ impl Table {
             let mut endpoints = Vec::clone(current);
             endpoints.retain(|endpoint| !is_obsolete(endpoint));
 
-            for &address in &addresses {
+            for &address in addresses {
                 let is_known = endpoints
                     .iter()
                     .any(|known| known.target == *target && known.address == Some(address));
                 if !is_known {
-                    endpoints.push(Arc::new(Endpoint::new(target, Some(address), settings)));
+                    let endpoint = Endpoint::new(target, Some(address), settings).listed_by(name);
+                    endpoints.push(Arc::new(endpoint));
                 }
             }
             endpoints
@@ -317,8 +372,6 @@ impl Table {
 
 #[cfg(test)]
 mod tests {
-    use tokio::time::sleep;
-
     use super::*;
     use crate::upstream::tests::settings;
 
@@ -334,7 +387,7 @@ mod tests {
             targets: hosts.iter().map(|host| target(host)).collect(),
             ..settings(target(""))
         };
-        Endpoints::new(&settings, &[])
+        Endpoints::new(&settings, None)
     }
 
     /// Takes `count` turns, and returns the last digit of each address, or `-` for a turn without
@@ -434,13 +487,22 @@ mod tests {
         };
 
         let table = Arc::new(Table::default());
-        let resolving =
-            Arc::clone(&table).keep_resolved(target("api"), settings(target("api")), lookup);
-        let task = tokio::spawn(resolving);
+        let name = Arc::default();
+        let resolving = Arc::clone(&table).keep_resolved(
+            target("api"),
+            Arc::clone(&name),
+            settings(target("api")),
+            lookup,
+        );
+        let task = LookupTask {
+            target: target("api"),
+            name,
+            _task: AbortOnDropHandle::new(tokio::spawn(resolving)),
+        };
         Endpoints {
             table,
             turn: AtomicUsize::new(0),
-            lookup_tasks: vec![AbortOnDropHandle::new(task)],
+            lookup_tasks: vec![task],
         }
     }
 

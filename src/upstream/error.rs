@@ -41,6 +41,9 @@ pub enum ConnectError {
     /// The DNS lookup failed.
     #[error("cannot resolve the upstream (upstream.url): {0}")]
     Resolve(String),
+    /// The address has accepted a connection after a failed one, but is no longer the upstream's.
+    #[error("DNS no longer lists the address")]
+    Unlisted,
     /// The connection was refused, or the host was unreachable.
     #[error("cannot connect to the upstream (upstream.url): {0}")]
     Connect(#[source] io::Error),
@@ -108,6 +111,7 @@ impl ConnectError {
             // DNS lookups and health checks need descriptors too.
             Self::Resolve(_) | Self::Down => descriptors::are_exhausted(),
             Self::Connect(_)
+            | Self::Unlisted
             | Self::ConnectTimeout
             | Self::Handshake(_)
             | Self::Tls(_)
@@ -120,6 +124,7 @@ impl ConnectError {
         match self {
             Self::NoDescriptor(_) => descriptors::EXHAUSTED,
             Self::Resolve(_) => descriptors::exhausted_or("the DNS lookup failed"),
+            Self::Unlisted => "DNS no longer lists the address",
             Self::Connect(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
                 "the connection was refused"
             }

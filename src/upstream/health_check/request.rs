@@ -115,12 +115,12 @@ impl Check {
         endpoint: &Endpoint,
         settings: &Settings,
     ) -> Result<Self, ConnectError> {
-        let mut endpoint = Endpoint::new(&endpoint.target, endpoint.address, settings);
-        endpoint.host_override = None;
-
-        let transport = timeout(settings.connect_timeout, connect::dial(&endpoint))
+        let transport = timeout(settings.connect_timeout, connect::dial(endpoint))
             .await
             .unwrap_or(Err(ConnectError::ConnectTimeout))?;
+
+        let mut endpoint = Endpoint::new(&endpoint.target, endpoint.address, settings);
+        endpoint.host_override = None;
         Ok(Self {
             endpoint,
             transport,

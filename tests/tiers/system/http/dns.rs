@@ -1,35 +1,11 @@
 //! A host name in `upstream.url` whose addresses change while the old ones stay up and their
 //! connections stay busy.
 
-use std::{
-    fs, io,
-    net::{TcpListener, TcpStream},
-    process::Command,
-    thread,
-};
+mod network;
+mod restarts;
 
-use crate::support::{
-    client::Req, h2_upstream::FrameUpstream, port::ReservedPort, proxy::ProxyBuilder,
-    repo::repo_root, upstream::Upstream,
-};
-
-/// Makes the server at `url` available at another address, because all addresses of a name share
-/// one port.
-fn relay(listener: TcpListener, url: &str) {
-    let target = url.trim_start_matches("http://").to_owned();
-    thread::spawn(move || {
-        for client in listener.incoming() {
-            let (client, server) = (client.unwrap(), TcpStream::connect(&target).unwrap());
-            for (mut from, mut to) in [
-                (client.try_clone().unwrap(), server.try_clone().unwrap()),
-                (server, client),
-            ] {
-                to.set_nodelay(true).unwrap();
-                thread::spawn(move || io::copy(&mut from, &mut to));
-            }
-        }
-    });
-}
+use self::network::Network;
+use crate::support::{client::Req, h2_upstream::FrameUpstream, upstream::Upstream};
 
 fn follows_dns(
     http: &str,
@@ -37,27 +13,14 @@ fn follows_dns(
     executions: impl Fn() -> [usize; 3],
     is_pooled: impl Fn() -> bool,
 ) {
-    let reserved = ReservedPort::new();
-    let port = reserved.address.port();
-    for (host, url) in ["127.0.0.2", "127.0.0.3", "127.0.0.4"]
-        .into_iter()
-        .zip(&urls)
-    {
-        relay(TcpListener::bind((host, port)).unwrap(), url);
-    }
-    let builder = ProxyBuilder::new(&format!("http://api.test:{port}"));
-    let (library, dns) = (builder.dir().join("fake_dns.so"), builder.dir().join("dns"));
-    let source = repo_root().join("tests/fixtures/fake_dns.c");
-    assert!(
-        Command::new("cc")
-            .args(["-shared", "-fPIC", "-o"])
-            .args([&library, &source])
-            .status()
-            .unwrap()
-            .success()
-    );
-    fs::write(&dns, "127.0.0.2 127.0.0.3").unwrap();
-    let proxy = builder
+    let network = Network::new("127.0.0.2 127.0.0.3");
+    let _hosts = [
+        network.host("127.0.0.2", &urls[0]),
+        network.host("127.0.0.3", &urls[1]),
+        network.host("127.0.0.4", &urls[2]),
+    ];
+    let proxy = network
+        .proxy(&network.url("http"))
         .set("upstream", &format!("http = {http:?}"))
         .set(
             "upstream",
@@ -67,8 +30,6 @@ fn follows_dns(
                 "idle_reuse = \"2s\""
             },
         )
-        .env("LD_PRELOAD", library.to_str().unwrap())
-        .env("FAKE_DNS", dns.to_str().unwrap())
         .start();
     let mut sent = 0;
     let mut pay = || {
@@ -89,7 +50,7 @@ fn follows_dns(
         is_pooled()
     });
 
-    fs::write(&dns, "127.0.0.4").unwrap();
+    network.list("127.0.0.4");
     proxy.wait_until("the new address is used", || {
         pay();
         executions()[2] == 1
