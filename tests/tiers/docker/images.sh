@@ -1,0 +1,113 @@
+#!/usr/bin/env bash
+# Builds the image, and substitutes for the base images.
+# shellcheck disable=SC2034,SC2154
+
+# Clones the working tree, with its uncommitted changes, to $folder/clone, as Git for Windows would.
+clone_with_autocrlf() {
+    local git=(git --git-dir "$folder/origin" --work-tree . -c user.name=test -c user.email=test@example.com)
+    local -x GIT_CONFIG_GLOBAL=/dev/null
+    git init --quiet --bare "$folder/origin"
+    "${git[@]}" add --all
+    "${git[@]}" commit --quiet --message 'The working tree'
+    git clone --quiet --config core.autocrlf=true "$folder/origin" "$folder/clone"
+}
+
+# base_of STAGE: prints the base image of a Dockerfile stage.
+base_of() { sed -n "s/^FROM \(.*\) AS $1\$/\1/p" Dockerfile; }
+
+# name_of IMAGE: prints the image's name and tag in the Compose files.
+name_of() { sed -n "s/^ *image: \($1:.*\)/\1/p" docker/compose*.yaml | head -n 1; }
+
+# copy_with_libraries ROOT FILE...: copies executables and their shared libraries into ROOT.
+copy_with_libraries() {
+    local root=$1 file
+    shift
+    for file in "$@"; do
+        mkdir -p "$root$(dirname "$file")"
+        cp -L "$file" "$root$file"
+        ldd "$file" 2>/dev/null | grep -o ' */[^ ]*' | while read -r library; do
+            [[ -e $root$library ]] || cp -L --parents "$library" "$root"
+        done
+    done
+}
+
+# import NAME ROOT OPTION...
+import() {
+    local name=$1 root=$2
+    shift 2
+    tar -C "$root" -c . | docker import "$@" - "$name" >/dev/null
+    rm -rf -- "$root"
+}
+
+# Builds a substitute for distroless/cc: glibc, libgcc_s, CA certificates and a non-root user, without a shell.
+runtime_base() {
+    local root=$folder/root library
+    mkdir -p "$root/etc/ssl/certs" "$root/tmp"
+    chmod 1777 "$root/tmp"
+    for library in libc.so.6 libm.so.6 libpthread.so.0 libdl.so.2 libgcc_s.so.1; do
+        library=$(ldconfig -p | sed -n "s|.*$library (libc6,x86-64.*) => ||p; s|.*$library (libc6,AArch64.*) => ||p" | head -n 1)
+        cp -L --parents "$library" "$root"
+        ldd "$library" | grep -o '/[^ ]*ld-linux[^ ]*' | xargs -r cp -L --parents -t "$root"
+    done
+    [[ ! -e /etc/ssl/certs/ca-certificates.crt ]] || cp -L /etc/ssl/certs/ca-certificates.crt "$root/etc/ssl/certs/"
+    echo 'root:x:0:0:root:/root:/sbin/nologin
+nonroot:x:65532:65532:nonroot:/home/nonroot:/sbin/nologin' >"$root/etc/passwd"
+    echo 'root:x:0:
+nonroot:x:65532:' >"$root/etc/group"
+    import "$(base_of runtime)" "$root" --change 'USER 65532' --change 'WORKDIR /home/nonroot'
+}
+
+# Builds substitutes for the Redis and Python images that the Compose file uses.
+import_service_images() {
+    local root=$folder/root stdlib
+    mkdir -p "$root/data" "$root/tmp"
+    copy_with_libraries "$root" /usr/bin/redis-server /usr/bin/redis-cli
+    import "$(name_of redis)" "$root" --change 'WORKDIR /data' --change 'VOLUME /data' --change 'ENV PATH=/usr/bin:/bin'
+    stdlib=$(/usr/bin/python3 -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')
+    mkdir -p "$root/tmp" "$root$stdlib"
+    copy_with_libraries "$root" "$(readlink -f /usr/bin/python3)" "$(readlink -f "$(type -P sleep)")"
+    ln -s "$(basename "$(readlink -f /usr/bin/python3)")" "$root/usr/bin/python3"
+    tar -C "$stdlib" --exclude './config-*' --exclude './test' --exclude './idlelib' -c . | tar -C "$root$stdlib" -x
+    import "$(name_of python)" "$root" --change 'ENV PATH=/usr/bin:/bin'
+}
+
+# Builds a substitute for the PostgreSQL image. Like the real one, it runs the SQL files that are mounted in
+# /docker-entrypoint-initdb.d before it listens on TCP, where it requires a password.
+import_postgres_image() {
+    local root=$folder/root bin
+    bin=$(printf '%s\n' /usr/lib/postgresql/*/bin | sort -V | tail -n 1)
+    mkdir -p "$root/etc"
+    install -d -m 1777 "$root/tmp" "$root/var/run/postgresql"
+    copy_with_libraries "$root" /bin/sh "$bin"/{initdb,postgres,pg_ctl,pg_isready,psql} \
+        "$bin"/../lib/{plpgsql,dict_snowball}.so
+    cp -RL --parents "/usr/share/postgresql/$(basename "$(dirname "$bin")")"/{*.*,timezonesets,tsearch_data,extension} \
+        /usr/share/zoneinfo/UTC "$root"
+    echo 'postgres:x:999:999::/tmp:/bin/sh' >"$root/etc/passwd"
+
+    install -m 755 /dev/stdin "$root/start" <<'END'
+#!/bin/sh -e
+export PGDATA=/tmp/data
+initdb --no-sync --locale=C --encoding=UTF8
+echo 'host all all all scram-sha-256' >>"$PGDATA/pg_hba.conf"
+pg_ctl start --options "-h ''"
+for file in /docker-entrypoint-initdb.d/*.sql; do psql --set ON_ERROR_STOP=1 --file "$file"; done
+pg_ctl stop
+exec postgres -h '*'
+END
+    import "$(name_of postgres)" "$root" --change "ENV PATH=$bin:/bin" --change 'USER 999' --change 'CMD ["/start"]'
+}
+
+# import_rust_image BINARY: builds a substitute for the Rust image, whose `cargo` only copies BINARY. Every stage of the
+# Dockerfile then runs in seconds, without a network.
+import_rust_image() {
+    local root=$folder/root
+    copy_with_libraries "$root" /bin/{sh,mkdir,ln} /usr/bin/install "$1"
+    printf '#!/bin/sh\ninstall -D "%s" target/release/oncegate\n' "$1" | install -m 755 /dev/stdin "$root/bin/cargo"
+    import "$(base_of build)" "$root" --change 'ENV PATH=/usr/bin:/bin'
+}
+
+# compile IMAGE COMMIT DIRECTORY
+compile() {
+    build --network host --progress plain -t "$1" --build-arg "ONCEGATE_COMMIT=$2" \
+        ${CARGO_BUILD_JOBS:+--build-arg "CARGO_BUILD_JOBS=$CARGO_BUILD_JOBS"} "$3"
+}
