@@ -49,9 +49,10 @@ use self::{
     extract::Json,
     operator::Operator,
     readiness::{NotReady, ReadinessCheck, StoreCheck},
-    token_file::TokenFile,
+    token_file::{TokenFile, TokenFileError},
 };
 use crate::{
+    file_error,
     jwt::Verifier,
     report::Report,
     runtime::shutdown::{Phase, Shutdown},
@@ -102,7 +103,11 @@ impl Settings {
             Ok(token) => self.token = Some(token),
             Err(error) => tracing::warn!(
                 path = ?file.path,
-                error = with_sources(&error),
+                error = if let TokenFileError::Io(error) = &error {
+                    file_error::describe(error)
+                } else {
+                    with_sources(&error)
+                },
                 "cannot use admin.token_file, so the web console and `oncegate keys` are off; fix \
                  the file, set admin.token_file to a writable path, or set admin.token or \
                  ONCEGATE_ADMIN_TOKEN"

@@ -54,7 +54,7 @@ pub use self::{
     schema::schema,
 };
 use crate::{
-    admin, jwt, proxy, store,
+    admin, file_error, jwt, proxy, store,
     telemetry::{log, otlp},
     upstream,
 };
@@ -147,7 +147,7 @@ impl ConfigSource {
         }
 
         std::fs::read(path).map_err(|error| {
-            let message = format!("cannot read the file: {error}");
+            let message = format!("cannot read the file: {}", file_error::describe(&error));
             let hint = "check the path and permissions".to_owned();
             self.file_error(&message, Some(hint))
         })

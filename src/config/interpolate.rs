@@ -17,6 +17,7 @@ use super::{
     sink::Sink,
     value::{ParseError, Span},
 };
+use crate::file_error;
 
 /// Size limit for `${file:PATH}`, which is intended for secrets.
 const MAX_FILE_BYTES: u64 = 64 * 1024;
@@ -287,7 +288,7 @@ fn read_file(path: &str, base_dir: &Path) -> Result<String, ParseError> {
 }
 
 fn read_small_text(path: &Path) -> Result<String, String> {
-    let file = File::open(path).map_err(|error| error.to_string())?;
+    let file = File::open(path).map_err(|error| file_error::describe(&error))?;
 
     // One extra byte shows that the file is too large, even if it has no end, like `/dev/zero`.
     let mut content = Vec::new();

@@ -17,6 +17,7 @@ use super::{
     certificate::{self, Validity},
     provider, roots,
 };
+use crate::file_error;
 
 /// Whether clients must present a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString, strum::VariantNames)]
@@ -57,7 +58,7 @@ impl Pem {
 
         let bytes = std::fs::read(file).map_err(|error| ReloadError {
             file: file.clone(),
-            reason: format!("cannot read the file: {error}"),
+            reason: format!("cannot read the file: {}", file_error::describe(&error)),
         })?;
         Ok(Self {
             bytes,

@@ -10,6 +10,7 @@ use oncegate_core::idempotency::policy::ScopeSource;
 
 use crate::{
     config::{file::ConfigFile, sink::Sink, types::JwksLocation, value::later_span},
+    file_error,
     jwt::{self, KeySet, Trust},
     tls,
 };
@@ -70,8 +71,10 @@ fn file_source(path: PathBuf) -> Result<jwt::JwksSource, String> {
     let unusable =
         |reason: String| format!("`jwt.jwks` ({}) cannot be used: {reason}", path.display());
 
-    let content =
-        std::fs::read(&path).map_err(|error| unusable(format!("cannot read the file: {error}")))?;
+    let content = std::fs::read(&path).map_err(|error| {
+        let reason = file_error::describe(&error);
+        unusable(format!("cannot read the file: {reason}"))
+    })?;
     // The keys are parsed only to report an error early. The settings keep the path, because the
     // file is reread while oncegate runs.
     KeySet::parse(&content).map_err(|error| unusable(error.to_string()))?;

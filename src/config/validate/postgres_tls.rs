@@ -16,6 +16,7 @@ use std::{
 
 use crate::{
     config::{file, interpolate::Env, types::store_url::SSL_MODE_HINT, value::ParseError},
+    file_error,
     store::{PostgresAddress, SslMode},
     tls::{self, ClientSettings, Verification},
 };
@@ -172,7 +173,7 @@ fn load_ca(setting: &str, path: &Path) -> Result<ClientSettings, ParseError> {
     };
 
     // libpq skips the verification if the file is missing, which would hide a typing error.
-    let pem = fs::read(path).map_err(|error| unusable(error.to_string()))?;
+    let pem = fs::read(path).map_err(|error| unusable(file_error::describe(&error)))?;
     let settings = ClientSettings {
         ca: Some(pem),
         ..ClientSettings::default()

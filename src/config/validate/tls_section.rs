@@ -10,6 +10,7 @@ use crate::{
         sink::Sink,
         types::{Pem, PemSource},
     },
+    file_error,
     tls::{
         Client, ClientSettings, Setting, SettingsError, Verification,
         server::{self, Server, ServerSettings},
@@ -240,7 +241,7 @@ impl<'a> PemSetting<'a> {
         let file = self.base_dir.join(path);
         let error = match std::fs::read(&file) {
             Ok(bytes) => return Ok(bytes),
-            Err(error) => error,
+            Err(error) => file_error::describe(&error),
         };
 
         // A value that names no file may be an encoded key. Base64 and hex have no dot.

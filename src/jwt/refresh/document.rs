@@ -7,6 +7,7 @@ use http::{HeaderMap, Request, StatusCode, header};
 use tokio::io::AsyncReadExt;
 
 use crate::{
+    file_error,
     http_client::{HttpClient, Limits, RequestError},
     jwt::{JwksSource, JwksUrl, key_set::KeySetError},
 };
@@ -34,7 +35,7 @@ pub(super) struct Document {
 /// Why a JWKS could not be read or parsed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum LoadError {
-    #[error("cannot read the file: {0}")]
+    #[error("cannot read the file: {}", file_error::describe(.0))]
     File(#[from] std::io::Error),
     #[error(transparent)]
     Request(#[from] RequestError),

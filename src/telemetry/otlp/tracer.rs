@@ -25,7 +25,7 @@ use super::{
     exporter::{Counts, Exporter},
     is_disabled,
 };
-use crate::{telemetry::metrics::Sample, tls};
+use crate::{file_error, telemetry::metrics::Sample, tls};
 
 /// A batch processor that does not wait for its final export.
 ///
@@ -273,7 +273,8 @@ fn read_ca() -> Result<Option<Vec<u8>>, String> {
         return Ok(None);
     };
 
-    let pem = std::fs::read(&file).map_err(|error| format!("cannot read {file}: {error}"))?;
+    let pem = std::fs::read(&file)
+        .map_err(|error| format!("cannot read {file}: {}", file_error::describe(&error)))?;
     Ok(Some(pem))
 }
 

@@ -13,15 +13,16 @@ const LAYERS: &[(&str, &str)] = &[
     ("idempotency", ""),
     ("sys", ""),
     ("host_port", ""),
+    ("file_error", ""),
     ("runtime", "sys"),
     ("failpoint", "idempotency"),
-    ("tls", "idempotency"),
+    ("tls", "idempotency file_error"),
     ("http_client", "tls"),
     ("routes", "idempotency"),
     ("data_loss", "idempotency"),
     ("report", "idempotency"),
-    ("telemetry", "idempotency tls http_client"),
-    ("jwt", "idempotency tls http_client telemetry"),
+    ("telemetry", "idempotency file_error tls http_client"),
+    ("jwt", "idempotency file_error tls http_client telemetry"),
     (
         "store",
         "idempotency sys host_port runtime failpoint tls routes data_loss telemetry",
@@ -40,11 +41,12 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "admin",
-        "idempotency runtime failpoint tls routes report telemetry jwt store upstream",
+        "idempotency file_error runtime failpoint tls routes report telemetry jwt store upstream",
     ),
     (
         "config",
-        "idempotency host_port tls routes report telemetry jwt store upstream proxy server admin",
+        "idempotency host_port file_error tls routes report telemetry jwt store upstream proxy \
+         server admin",
     ),
     (
         "app",

@@ -8,7 +8,7 @@ use crate::support::{
     client::Req,
     encryption::CANARY_KEY,
     http1::{DEADLINE, find},
-    proxy::{Proxy, run_cli, run_cli_with_env},
+    proxy::{Proxy, run_cli, run_cli_in, run_cli_with_env},
     tls::TestCa,
     upstream::Upstream,
 };
@@ -83,6 +83,35 @@ fn errors_never_print_other_expanded_secrets() {
         "store.url = 'postgres://app:${K}/${K}@127.0.0.1:9'",
     ] {
         expect_hidden(&ca, "doctor", settings, SECRET, SECRET);
+    }
+}
+
+#[test]
+fn unreadable_file_is_an_error_that_names_the_user_and_the_remedy() {
+    // Not even root may read this file.
+    const FILE: &str = "/proc/sys/vm/drop_caches";
+    let dir = tempfile::tempdir().unwrap();
+    let user = rustix::process::geteuid().as_raw();
+
+    let expect_remedy = |config: &str| {
+        let output = run_cli_in(dir.path(), &["run", "--config", config]);
+
+        assert_eq!(output.code, 78, "{output:?}");
+        for text in [FILE, &format!("user {user}"), &format!("chown {user}")] {
+            assert!(output.stderr.contains(text), "{text}: {output:?}");
+        }
+    };
+
+    expect_remedy(FILE);
+    for settings in [
+        "store.hash_key = '${file:FILE}'",
+        "store.url = 'postgres://app@db/shop?sslmode=verify-full&sslrootcert=FILE'",
+        "server.tls = { cert = 'FILE', key = 'FILE' }",
+        "jwt.jwks = 'file:FILE'\ndefaults.scope = ['jwt:sub']",
+    ] {
+        let file = format!("upstream.url = 'http://127.0.0.1:9'\n{settings}\n");
+        fs::write(dir.path().join("oncegate.toml"), file.replace("FILE", FILE)).unwrap();
+        expect_remedy("oncegate.toml");
     }
 }
 
