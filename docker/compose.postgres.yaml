@@ -1,19 +1,22 @@
-# The example of compose.yaml, with PostgreSQL as the store. Build the image, and then, in this directory:
+# The example of compose.yaml, with PostgreSQL as the store. In this directory:
 #
-#   echo "POSTGRES_PASSWORD=$(openssl rand -hex 32)" >>.env
-#   echo "STORE_PASSWORD=$(openssl rand -hex 32)" >>.env
+#   touch .env && chmod 600 .env
+#   grep -q ^POSTGRES_PASSWORD= .env || echo "POSTGRES_PASSWORD=$(openssl rand -hex 32)" >>.env
+#   grep -q ^STORE_PASSWORD= .env || echo "STORE_PASSWORD=$(openssl rand -hex 32)" >>.env
 #   docker compose -f compose.postgres.yaml up
 name: oncegate-postgres
 services:
   api:
     extends: { file: compose.yaml, service: api }
   oncegate:
+    build: ..
     image: oncegate
-    ports: ["8080:8080", "127.0.0.1:9180:9180"]
+    ports: ["127.0.0.1:8080:8080", "127.0.0.1:9180:9180"]
     environment:
       ONCEGATE_STORE: postgres://oncegate@postgres/oncegate
       ONCEGATE_STORE_PASSWORD: "${STORE_PASSWORD:?set it in docker/.env}"
-    volumes: ["./config:/etc/oncegate:ro"]
+    volumes: ["./config:/etc/oncegate:ro", "token:/var/lib/oncegate"]
+    networks: [api, store]
     depends_on: [api, postgres]
     stop_grace_period: 30s
   # The default settings are durable. oncegate creates its schema on its first start.
@@ -26,5 +29,10 @@ services:
     volumes:
       - ./create-role.sql:/docker-entrypoint-initdb.d/oncegate.sql:ro
       - postgres:/var/lib/postgresql
+    networks: [store]
+networks:                     # Add no other service to these two.
+  api:
+  store: { internal: true }
 volumes:
   postgres:
+  token:

@@ -6,16 +6,24 @@ services:
     init: true
     environment: [HOST=0.0.0.0]
     volumes: ["./legacy_api.py:/srv/legacy_api.py:ro"]
+    networks: [default, api]
   oncegate:
+    build: ..
     image: oncegate
-    ports: ["8080:8080", "127.0.0.1:9180:9180"]
+    ports: ["127.0.0.1:8080:8080", "127.0.0.1:9180:9180"]
     environment: ["ONCEGATE_STORE=redis://redis:6379/0"]
-    volumes: ["./config:/etc/oncegate:ro"]
+    volumes: ["./config:/etc/oncegate:ro", "token:/var/lib/oncegate"]
+    networks: [api, store]
     depends_on: [api, redis]
     stop_grace_period: 30s    # Running payments can finish.
-  redis:
+  redis:                      # Snapshots are off, because a failed one blocks new keys.
     image: redis:7.2-bookworm
-    command: redis-server --appendonly yes --appendfsync always --maxmemory 256mb --protected-mode no
+    command: redis-server --appendonly yes --appendfsync always --save "" --maxmemory 256mb --protected-mode no
     volumes: ["redis:/data"]
+    networks: [store]
+networks:                     # Add no other service to these two.
+  api:
+  store: { internal: true }
 volumes:
   redis:
+  token:
