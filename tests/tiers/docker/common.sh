@@ -1,60 +1,142 @@
-#!/usr/bin/env bash
-# Shell functions sourced by `run` and `readme`. Those set $folder to a temporary directory, and $title to the name of
-# the current check.
-# shellcheck disable=SC2154
+# shellcheck shell=bash disable=SC2034,SC2154
+# The functions that `run` and `readme` share. Both set $folder to a temporary directory.
 
+guide=$repository/docs/guides/docker.md
 proxy=http://127.0.0.1:8080
+admin=http://127.0.0.1:9180
 
-say() { printf '%s: %s\n' "$0" "$*" >&2; }
-fail() {
-    say "$@"
-    exit 1
-}
+# ---- Assertions
 
 # expect DESCRIPTION EXPECTED ACTUAL
-expect() { [[ $3 == "$2" ]] || fail "$title: $1: expected \`$2\`, got \`$3\`"; }
+expect() { [[ $3 == "$2" ]] || fail "$1: expected \`$2\`, got \`$3\`"; }
+
+# expect_failure CODE TEXT COMMAND...: COMMAND must exit with CODE, and print TEXT.
+expect_failure() {
+    local code=0 output
+    output=$("${@:3}" 2>&1) || code=$?
+    [[ $code == "$1" && $output == *"$2"* ]] || fail "${*:3}: expected exit code $1 and \`$2\`, got $code: $output"
+}
+
+# quietly COMMAND...: COMMAND must succeed. Its output is shown only if it does not.
+quietly() { "$@" >"$folder/quiet.log" 2>&1 || fail "$*: $(tail -n 200 "$folder/quiet.log")"; }
+
 # wait_until SECONDS DESCRIPTION COMMAND...: repeats COMMAND until it succeeds.
 wait_until() {
-    local end=$((SECONDS + $1)) what=$2
-    shift 2
-    until "$@" >/dev/null 2>&1; do
-        ((SECONDS < end)) || fail "$title: $what: timed out"
+    local deadline=$((SECONDS + $1)) description=$2
+    until "${@:3}" >/dev/null 2>&1; do
+        ((SECONDS < deadline)) || fail "$description: timed out"
         sleep 0.1
     done
 }
 
+# prints TEXT COMMAND...: succeeds if TEXT is the output of COMMAND.
+prints() { [[ $("${@:2}") == "$1" ]]; }
+
+# ---- Requests
+
 # pay KEY BODY [CREDENTIAL]: sends a payment and prints the status, the Idempotency-Status header, and the payment ID
 # or problem type. Example: `201 executed pay_1`.
 pay() {
-    local head body
-    body=$(mktemp "$folder/response.XXXXXX")
-    if head=$(curl -sS --max-time 50 -o "$body" -w '%{http_code} %header{idempotency-status}' -H "Idempotency-Key: $1" \
-        -H 'Host: api.test' -H "Authorization:${3- Bearer alice}" -d "$2" "$proxy/api/payments" 2>&1); then
-        printf '%s %s\n' "$head" "$(sed -n 's/.*"id": *"\([^"]*\)".*/\1/p; s/.*"type": *"urn:oncegate:problem:\([^"]*\)".*/\1/p' "$body")"
-    else
-        printf 'no response\n'
+    local request=(-H "Idempotency-Key: $1" -H 'Host: api.test' -H "Authorization:${3- Bearer alice}" -d "$2")
+    local response detail
+    if ! response=$(curl -s --max-time 50 -w '\n%{http_code} %header{idempotency-status}' "${request[@]}" \
+        "$proxy/api/payments"); then
+        echo "no response"
+        return
     fi
-}
-status_at() { curl -sS --max-time 10 -o /dev/null -w '%{http_code}' "$@"; }
-api_serves() { curl -sSf --max-time 5 "$proxy/api/payments"; }
 
-# printed FILE TEXT: prints the command in FILE's `sh` blocks that contains TEXT, on one line.
-printed() {
-    sed -n '/^```sh$/,/^```$/p' "$1" | sed ':join; /\\$/ { N; s/\\\n//; b join }' | grep -F -- "$2" ||
-        fail "$title: $1 has no command with $2"
+    detail=$(sed -nE 's/.*("id": *"|"type": *"urn:oncegate:problem:)([^"]*)".*/\2/p' <<<"$response")
+    echo "${response##*$'\n'} $detail"
 }
-# start_printed FILE TEXT OPTION...: starts that `docker run` command with further options. Its output goes to
-# $folder/output, and $client is its process ID.
+
+# start_payment KEY BODY: sends a payment in the background.
+start_payment() {
+    echo "$2" >"$folder/$1.body"
+    pay "$1" "$2" >"$folder/$1.response" &
+}
+
+# response_to KEY: waits for the payment from start_payment, and prints what `pay` does.
+response_to() {
+    wait_until 60 "the payment $1 ends" test -s "$folder/$1.response"
+    cat "$folder/$1.response"
+}
+
+# retry KEY: sends the payment from start_payment again.
+retry() { pay "$1" "$(<"$folder/$1.body")"; }
+
+get() { curl -sSf --max-time 5 "$@"; }
+status_at() { curl -sS --max-time 10 -o /dev/null -w '%{http_code}' "$@"; }
+api_serves() { get "$proxy/api/payments"; }
+payment_count() { api_serves | grep -oP '"count": \K[0-9]+'; }
+
+# metric NAME: prints the sum of the metric's samples.
+metric() { get "$admin/metrics" | awk -F '[{ ]' -v name="$1" '$1 == name { sum += $NF } END { print sum }'; }
+
+wait_for_proxy() {
+    wait_until 120 "the proxy is ready" get "$admin/readyz"
+    wait_until 60 "the API serves" api_serves
+}
+
+# Sends an API its first payment, and a retry.
+expect_one_execution() {
+    expect "the payment" "201 executed pay_1" "$(pay first '{"amount": 1}')"
+    expect "the retry" "201 replayed pay_1" "$(pay first '{"amount": 1}')"
+    expect "executions" 1 "$(payment_count)"
+}
+
+# expect_console TOKEN
+expect_console() {
+    expect "the console" 200 "$(status_at "$admin/" --location)"
+    expect "data without the token" 401 "$(status_at "$admin/overview")"
+    expect "data with the token" 200 "$(status_at "$admin/overview" -H "Authorization: Bearer $1")"
+}
+
+# ---- The documentation's commands
+
+# printed PAGE TEXT: prints the first code block of a Markdown file that contains TEXT.
+printed() {
+    awk -v text="$2" '
+        !/^ *```/ { block = block $0 "\n"; next }
+        is_code && index(block, text) { printf "%s", block; is_found = 1; exit }
+        { is_code = !is_code; block = "" }
+        END { exit !is_found }
+    ' "$1" || fail "$1 has no code block with $2"
+}
+
+# run_printed PAGE TEXT [OPTIONS]: runs that block, with further options for its last command.
+run_printed() {
+    local commands
+    commands=$(printed "$1" "$2") || return
+    # Without a terminal, Compose v1 needs -T.
+    bash -ec "${commands//compose exec/compose exec -T} ${3:-}" </dev/null
+}
+
+# start_printed TEXT [OPTION...]: starts the guide's `docker run` command that contains TEXT, with further options. Its
+# output goes to $folder/output, and $client is its process ID.
 start_printed() {
     local command
-    command=$(printed "$1" "$2")
+    command=$(printed "$guide" "$1")
+
     : >"$folder/output"
-    sh -c "exec docker run \"\$@\" ${command#docker run }" sh "${@:3}" >>"$folder/output" 2>&1 &
+    sh -c "exec docker run \"\$@\" ${command#docker run }" sh "${@:2}" >>"$folder/output" 2>&1 &
     client=$!
 }
+
 has_printed() { grep -qF -- "$1" "$folder/output"; }
+
 # Presses Ctrl-C in the command from start_printed, which must then succeed.
 interrupt() {
     kill -INT "$client"
-    wait "$client" || fail "$title: exit code $?: $(<"$folder/output")"
+    wait "$client" || fail "exit code $?: $(<"$folder/output")"
 }
+
+# ---- Containers
+
+# field TEMPLATE CONTAINER
+field() { docker container inspect -f "$1" "$2"; }
+
+# address_of CONTAINER NETWORK
+address_of() { field "{{(index .NetworkSettings.Networks \"$2\").IPAddress}}" "$1"; }
+
+# Prints the host's addresses that the containers on standard input publish, on one line.
+published_addresses() { xargs --max-args 1 docker port | sed 's/.* //' | sort | xargs; }

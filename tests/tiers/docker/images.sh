@@ -1,11 +1,14 @@
-#!/usr/bin/env bash
+# shellcheck shell=bash disable=SC2154
 # Builds the image, and substitutes for the base images.
-# shellcheck disable=SC2034,SC2154
+
+# The builds get this as ONCEGATE_COMMIT.
+commit=0123456789abcdef0123456789abcdef01234567
 
 # Clones the working tree, with its uncommitted changes, to $folder/clone, as Git for Windows would.
 clone_with_autocrlf() {
     local git=(git --git-dir "$folder/origin" --work-tree . -c user.name=test -c user.email=test@example.com)
     local -x GIT_CONFIG_GLOBAL=/dev/null
+
     git init --quiet --bare "$folder/origin"
     "${git[@]}" add --all
     "${git[@]}" commit --quiet --message 'The working tree'
@@ -17,6 +20,8 @@ base_of() { sed -n "s/^FROM \(.*\) AS $1\$/\1/p" Dockerfile; }
 
 # name_of IMAGE: prints the image's name and tag in the Compose files.
 name_of() { sed -n "s/^ *image: \($1:.*\)/\1/p" docker/compose*.yaml | head -n 1; }
+
+# ---- Substitutes for the base images
 
 # copy_with_libraries ROOT FILE...: copies executables and their shared libraries into ROOT.
 copy_with_libraries() {
@@ -31,7 +36,13 @@ copy_with_libraries() {
     done
 }
 
-# import NAME ROOT OPTION...
+# copy_certificates ROOT
+copy_certificates() {
+    local bundle=/etc/ssl/certs/ca-certificates.crt
+    [[ ! -e $bundle ]] || cp -L "$bundle" "$1$bundle"
+}
+
+# import NAME ROOT [OPTION...]: makes an image of the directory ROOT, and deletes that.
 import() {
     local name=$1 root=$2
     shift 2
@@ -40,42 +51,48 @@ import() {
 }
 
 # Builds a substitute for distroless/cc: glibc, libgcc_s, CA certificates and a non-root user, without a shell.
-runtime_base() {
-    local root=$folder/root library
+import_runtime_base() {
+    local root=$folder/root name library
     mkdir -p "$root/etc/ssl/certs" "$root/tmp"
     chmod 1777 "$root/tmp"
-    for library in libc.so.6 libm.so.6 libpthread.so.0 libdl.so.2 libgcc_s.so.1; do
-        library=$(ldconfig -p | sed -n "s|.*$library (libc6,x86-64.*) => ||p; s|.*$library (libc6,AArch64.*) => ||p" | head -n 1)
+
+    for name in libc.so.6 libm.so.6 libpthread.so.0 libdl.so.2 libgcc_s.so.1; do
+        library=$(ldconfig -p | sed -nE "s/.*$name \(libc6,(x86-64|AArch64).*\) => //p" | head -n 1)
         cp -L --parents "$library" "$root"
         ldd "$library" | grep -o '/[^ ]*ld-linux[^ ]*' | xargs -r cp -L --parents -t "$root"
     done
-    [[ ! -e /etc/ssl/certs/ca-certificates.crt ]] || cp -L /etc/ssl/certs/ca-certificates.crt "$root/etc/ssl/certs/"
-    echo 'root:x:0:0:root:/root:/sbin/nologin
-nonroot:x:65532:65532:nonroot:/home/nonroot:/sbin/nologin' >"$root/etc/passwd"
-    echo 'root:x:0:
-nonroot:x:65532:' >"$root/etc/group"
+    copy_certificates "$root"
+
+    printf '%s:/sbin/nologin\n' root:x:0:0:root:/root nonroot:x:65532:65532:nonroot:/home/nonroot >"$root/etc/passwd"
+    printf '%s\n' root:x:0: nonroot:x:65532: >"$root/etc/group"
     import "$(base_of runtime)" "$root" --change 'USER 65532' --change 'WORKDIR /home/nonroot'
 }
 
-# Builds substitutes for the Redis and Python images that the Compose file uses.
-import_service_images() {
-    local root=$folder/root stdlib
+import_redis() {
+    local root=$folder/root
     mkdir -p "$root/data" "$root/tmp"
     copy_with_libraries "$root" /usr/bin/redis-server /usr/bin/redis-cli
     import "$(name_of redis)" "$root" --change 'WORKDIR /data' --change 'VOLUME /data' --change 'ENV PATH=/usr/bin:/bin'
+}
+
+import_python() {
+    local root=$folder/root python stdlib
+    python=$(readlink -f /usr/bin/python3)
     stdlib=$(/usr/bin/python3 -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')
+
     mkdir -p "$root/tmp" "$root$stdlib"
-    copy_with_libraries "$root" "$(readlink -f /usr/bin/python3)" "$(readlink -f "$(type -P sleep)")"
-    ln -s "$(basename "$(readlink -f /usr/bin/python3)")" "$root/usr/bin/python3"
+    copy_with_libraries "$root" "$python" "$(readlink -f "$(type -P sleep)")"
+    ln -s "${python##*/}" "$root/usr/bin/python3"
     tar -C "$stdlib" --exclude './config-*' --exclude './test' --exclude './idlelib' -c . | tar -C "$root$stdlib" -x
     import "$(name_of python)" "$root" --change 'ENV PATH=/usr/bin:/bin'
 }
 
 # Builds a substitute for the PostgreSQL image. Like the real one, it runs the SQL files that are mounted in
 # /docker-entrypoint-initdb.d before it listens on TCP, where it requires a password.
-import_postgres_image() {
+import_postgres() {
     local root=$folder/root bin
     bin=$(printf '%s\n' /usr/lib/postgresql/*/bin | sort -V | tail -n 1)
+
     mkdir -p "$root/etc"
     install -d -m 1777 "$root/tmp" "$root/var/run/postgresql"
     copy_with_libraries "$root" /bin/sh "$bin"/{initdb,postgres,pg_ctl,pg_isready,psql} \
@@ -97,17 +114,54 @@ END
     import "$(name_of postgres)" "$root" --change "ENV PATH=$bin:/bin" --change 'USER 999' --change 'CMD ["/start"]'
 }
 
-# import_rust_image BINARY: builds a substitute for the Rust image, whose `cargo` only copies BINARY. Every stage of the
+# import_rust_stub BINARY: builds a substitute for the Rust image, whose `cargo` only copies BINARY. Every stage of the
 # Dockerfile then runs in seconds, without a network.
-import_rust_image() {
+import_rust_stub() {
     local root=$folder/root
     copy_with_libraries "$root" /bin/{sh,mkdir,ln} /usr/bin/install "$1"
     printf '#!/bin/sh\ninstall -D "%s" target/release/oncegate\n' "$1" | install -m 755 /dev/stdin "$root/bin/cargo"
     import "$(base_of build)" "$root" --change 'ENV PATH=/usr/bin:/bin'
 }
 
-# compile IMAGE COMMIT DIRECTORY
-compile() {
+# Builds a substitute for the Rust image that compiles: Debian 12, a C compiler and the host's toolchain.
+import_rust_toolchain() {
+    local root=$folder/root name version
+    name=$(base_of build)
+    version=${name#rust:}
+    [[ $(rustc --version) == "rustc ${version%-*}."* ]] || fail "the installed rustc version does not match $name"
+
+    debootstrap --variant=minbase --include=gcc,libc6-dev,ca-certificates bookworm "$root" >"$folder/debootstrap.log"
+    tar -C "$(rustc --print sysroot)" --exclude ./share -c . | tar -C "$root/usr/local" -x
+    copy_certificates "$root"
+    import "$name" "$root" --change 'ENV CARGO_HOME=/usr/local/cargo PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin'
+}
+
+# ---- oncegate's image
+
+# package_binary BINARY: builds the image `oncegate` without the Dockerfile's build stage.
+package_binary() {
+    install -m 755 "$1" "$folder/oncegate"
+    strip "$folder/oncegate"
+    "$folder/clone/docker/layout" "$folder/oncegate" "$folder/root/out"
+    import oncegate-program "$folder/root"
+
+    build --quiet -t oncegate --build-arg PROGRAM=oncegate-program --build-arg "ONCEGATE_COMMIT=$commit" \
+        "$folder/clone" >/dev/null
+}
+
+# compile_image NAME COMMIT DIRECTORY
+compile_image() {
     build --network host --progress plain -t "$1" --build-arg "ONCEGATE_COMMIT=$2" \
         ${CARGO_BUILD_JOBS:+--build-arg "CARGO_BUILD_JOBS=$CARGO_BUILD_JOBS"} "$3"
+}
+
+# save_images DIR: writes an archive of each image to DIR, whose name becomes their tag.
+save_images() {
+    local archives=$1 image name
+    for image in oncegate "$(name_of postgres)" "$(name_of redis)" "$(name_of python)"; do
+        # The substitutes get their own names, so that they never replace real images.
+        name=localhost/oncegate-test/${image%:*}:${archives##*/}
+        docker tag "$image" "$name"
+        docker save "$name" | install -m 644 /dev/stdin "$archives/${image%:*}.tar"
+    done
 }

@@ -1,141 +1,192 @@
-#!/usr/bin/env bash
-# Tests of containers that `docker run` starts.
-# shellcheck disable=SC2034,SC2154
+# shellcheck shell=bash disable=SC2034,SC2154
+# Tests of containers that `docker run` starts. Each test removes its own.
 
-guide() {
-    local page=docs/guides/docker.md
+api_options=(--env HOST=0.0.0.0 --volume "$repository/docker/legacy_api.py:/srv/legacy_api.py:ro")
+
+# start_api NAME NETWORK
+start_api() {
+    quietly docker run --detach --name "$1" --network "$2" "${api_options[@]}" "$(name_of python)" \
+        python3 /srv/legacy_api.py
+}
+
+# Starts `api` and `redis` on the network `backend`.
+start_backend() {
+    quietly docker network create backend
+    start_api api backend
+    quietly docker run --detach --name redis --network backend "$(name_of redis)" \
+        redis-server --appendonly yes --appendfsync always --protected-mode no
+}
+
+remove_backend() {
+    quietly docker rm --force api redis
+    quietly docker network rm backend
+}
+
+# start_embedded VOLUME [OPTION...]: starts `oncegate` with one volume and a read-only root file system.
+start_embedded() {
+    quietly docker run --detach --name oncegate --network host --read-only --cap-drop ALL \
+        --volume "$1:/var/lib/oncegate" --env ONCEGATE_STORE=file:/var/lib/oncegate/oncegate.db \
+        --env ONCEGATE_UPSTREAM=http://127.0.0.1:9000 "${@:2}" oncegate
+    wait_for_proxy
+}
+
+api_on_the_host() {
     # The API's port is published on the host, but nothing listens behind it yet.
-    docker run --detach --name host-api --publish 9000:9000 --env HOST=0.0.0.0 \
-        --volume "$PWD/docker/legacy_api.py:/srv/legacy_api.py:ro" "$(name_of python)" sleep infinity >/dev/null
+    quietly docker run --detach --name api --publish 9000:9000 "${api_options[@]}" "$(name_of python)" sleep infinity
 
-    start_printed "$page" http://api:9000 --rm --add-host api:host-gateway
-    wait_until 60 "the proxy is ready" curl -sSf http://127.0.0.1:9180/readyz
+    quietly docker run --detach --name oncegate --publish 8080:8080 --publish 9180:9180 --add-host api:host-gateway \
+        --env ONCEGATE_UPSTREAM=http://api:9000 --env ONCEGATE_STORE=file:/var/lib/oncegate/oncegate.db oncegate
+    wait_until 60 "the proxy is ready" get "$admin/readyz"
     # The outcome is unknown unless Docker closes the connection before the request is written.
     expect "a payment without a health check" 502 "$(pay unchecked '{"amount": 1}' | cut -d ' ' -f 1)"
-    interrupt
+    quietly docker kill --signal INT oncegate
+    expect "the exit code after Ctrl-C" 0 "$(timeout 60 docker wait oncegate)"
+    quietly docker rm oncegate
 
     # On a busy machine, the API can take longer to start than the default wait.
     echo 'upstream.try_duration = "45s"' | install -D -m 644 /dev/stdin "$folder/wait/oncegate.toml"
-    start_printed "$page" http://host.docker.internal --detach --volume "$folder/wait:/etc/oncegate:ro"
-    wait_until 60 "the proxy with a health check is ready" curl -sSf http://127.0.0.1:9180/readyz
-    pay checked '{"amount": 2}' >"$folder/response" &
-    paying=$!
-    is_waiting() { curl -sSf http://127.0.0.1:9180/metrics | grep -x 'oncegate_waiters{.*} 1'; }
-    wait_until 20 "the payment waits" is_waiting
-    docker exec --detach host-api python3 /srv/legacy_api.py
-    wait_for_response
-    expect "a payment with a health check" "201 executed pay_1" "$response"
+    start_printed http://host.docker.internal --detach --volume "$folder/wait:/etc/oncegate:ro"
+    wait_until 60 "the proxy with a health check is ready" get "$admin/readyz"
 
-    start_printed "$page" 'oncegate drill'
+    start_payment checked '{"amount": 2}'
+    wait_until 20 "the payment waits" prints 1 metric oncegate_waiters
+    docker exec --detach api python3 /srv/legacy_api.py
+    expect "a payment with a health check" "201 executed pay_1" "$(response_to checked)"
+
+    start_printed 'oncegate drill'
     wait_until 60 "the drill listens" has_printed relaying
-    expect "the drill's client" '{"id": "pay_2", "amount": 4200}' "$(printed "$page" 'curl --retry' | sh 2>/dev/null)"
+    expect "the drill's client" '{"id": "pay_2", "amount": 4200}' "$(run_printed "$guide" 'curl --retry' --silent)"
     interrupt
-    expect "the drill" "$(grep -o 'passed: [a-z0-9 ]*' "$page")" "$(tail -n 1 "$folder/output")"
-    expect "executions" '"count": 2' "$(api_serves | grep -o '"count": [0-9]*')"
-    docker rm --force oncegate host-api >/dev/null
+    expect "the drill" "$(grep -o 'passed: [a-z0-9 ]*' "$guide")" "$(tail -n 1 "$folder/output")"
+    expect "executions" 2 "$(payment_count)"
+
+    quietly docker rm --force oncegate api
 }
 
-embedded() {
-    local api=embedded-api name
-    # Runs the image as documented in the Dockerfile: a read-only root file system and one volume.
-    start() {
-        docker run --detach --name "$1" --network host --read-only --cap-drop ALL --volume embedded:/var/lib/oncegate \
-            --env ONCEGATE_STORE=file:/var/lib/oncegate/oncegate.db \
-            --env ONCEGATE_LISTEN=127.0.0.1:8081 --env ONCEGATE_UPSTREAM=http://127.0.0.1:9000 "${@:2}" oncegate >/dev/null
-        service[$1]=$1
-        serves() { curl -sSf --max-time 5 "$proxy/api/payments"; }
-        wait_until 20 "$1 serves" serves
-    }
-    local proxy=http://127.0.0.1:8081
-    docker run --detach --name "$api" --network host --volume "$PWD/docker/legacy_api.py:/srv/legacy_api.py:ro" \
-        "$(name_of python)" python3 /srv/legacy_api.py >/dev/null
-    local output code=0
-    output=$(timeout 60 docker run --rm --network none oncegate 2>&1) || code=$?
-    expect "the exit code without a store" 78 "$code"
-    [[ $output == *ONCEGATE_STORE=file:/var/lib/oncegate/oncegate.db* ]] || fail "$title: without a store: $output"
-    start embedded-first
+missing_store() {
+    expect_failure 78 ONCEGATE_STORE=file:/var/lib/oncegate/oncegate.db \
+        timeout 60 docker run --rm --network none oncegate
+}
+
+embedded_store() {
+    local proxy=http://127.0.0.1:8081 listen=(--env ONCEGATE_LISTEN=127.0.0.1:8081)
+    start_api api host
+    start_embedded embedded "${listen[@]}"
+
     expect "the payment" "201 executed pay_1" "$(pay order-1 '{"amount": 1}')"
-    wait_until 20 "the image's own health check passes" is_healthy embedded-first
     expect "a key without a caller" "400 not-executed caller-unknown" "$(pay order-1 '{"amount": 1}' '')"
-    expect "data with the generated token" 200 "$(curl -sS -o /dev/null -w '%{http_code}' http://127.0.0.1:9180/overview \
-        -H "Authorization: Bearer $(docker exec embedded-first oncegate token)")"
-    kill -9 "$(pid_of embedded-first)"
-    docker wait embedded-first >/dev/null
-    # The unedited file from `oncegate init` works too.
+    expect_console "$(docker exec oncegate oncegate token)"
+    wait_until 20 "the image's own health check passes" prints healthy field '{{.State.Health.Status}}' oncegate
+
+    # This sends SIGKILL. The next container also shows that the unedited file from `oncegate init` works.
+    quietly docker rm --force oncegate
     docker run --rm --network none oncegate init | install -D -m 644 /dev/stdin "$folder/starter/oncegate.toml"
-    start embedded-second --volume "$folder/starter:/etc/oncegate:ro"
+    start_embedded embedded "${listen[@]}" --volume "$folder/starter:/etc/oncegate:ro"
     expect "the retry in a new container" "201 replayed pay_1" "$(pay order-1 '{"amount": 1}')"
-    expect "executions" '"count": 1' "$(curl -sS "$proxy/api/payments" | grep -o '"count": [0-9]*')"
-    docker stop embedded-second >/dev/null
-    expect "exit code" 0 "$(field '{{.State.ExitCode}}' embedded-second)"
-    docker rm --force "$api" >/dev/null
+    expect "executions" 1 "$(payment_count)"
+
+    quietly docker stop oncegate
+    expect "exit code" 0 "$(field '{{.State.ExitCode}}' oncegate)"
+    quietly docker rm --force oncegate api
+}
+
+# The body is a subshell, because it changes the directory and replaces sudo, which root may not have.
+key_files() (
+    local page=$repository/docs/guides/encryption.md config=$folder/clone/encrypted keys
+    sudo() { "$@"; }
+    export -f sudo
+
+    start_api api host
+    printed "$page" '[store]' | install -D -m 644 /dev/stdin "$config/oncegate.toml"
+    cd -- "$config" || exit
+
+    run_printed "$page" 'openssl rand'
+    keys=$(cat ./*.key)
+    expect_failure 1 oncegate.key run_printed "$page" 'openssl rand'
+    expect "the keys after a repetition" "$keys" "$(cat ./*.key)"
+    expect "the files that Git would add" oncegate.toml "$(git ls-files --others --exclude-standard)"
+
+    expect_failure 78 'chown 65532' docker run --rm --network none --volume "$config:/etc/oncegate:ro" oncegate
+    run_printed "$page" 65532
+    expect "keys that every user can read" "" "$(find ./*.key -perm -o=r)"
+    start_embedded encrypted --volume "$config:/etc/oncegate:ro"
+    expect_one_execution
+
+    quietly docker rm --force oncegate api
+)
+
+# start_instance NAME MOUNT
+start_instance() {
+    quietly docker run --detach --name "$1" --network backend --read-only --volume "$2:ro" \
+        --env ONCEGATE_UPSTREAM=http://api:9000 --env ONCEGATE_STORE=redis://redis:6379/1 oncegate
+    on "$1" wait_for_proxy
+}
+
+# on NAME COMMAND...: runs COMMAND with that instance as the proxy.
+on() {
+    local address
+    address=$(address_of "$1" backend)
+    proxy=http://$address:8080 admin=http://$address:9180 "${@:2}"
 }
 
 # Two instances with a file of routes must share the store that ONCEGATE_STORE names. One mounts the file's directory,
 # and the other mounts the file.
 routes_file() {
-    local config=$folder/config name mount output
-    install -D -m 644 docker/config/oncegate.toml "$config/oncegate.toml"
-    echo 'mode = "shadow"' >>"$config/oncegate.toml"
-    for name in directory file; do
-        [[ $name == directory ]] && mount=$config:/etc/oncegate || mount=$config/oncegate.toml:/etc/oncegate/oncegate.toml
-        docker run --detach --name "$name" --network oncegate_default --read-only --volume "$mount:ro" \
-            --env ONCEGATE_UPSTREAM=http://routes-api:9000 --env ONCEGATE_STORE=redis://redis:6379/1 oncegate >/dev/null
-        service[$name]=$name
-    done
-    docker run --detach --name routes-api --network oncegate_default --env HOST=0.0.0.0 \
-        --volume "$PWD/docker/legacy_api.py:/srv/legacy_api.py:ro" "$(name_of python)" python3 /srv/legacy_api.py >/dev/null
-    # on NAME COMMAND...: runs COMMAND with that instance as the proxy.
-    on() { proxy=http://$(field '{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}' "$1"):8080 "${@:2}"; }
-    has_started() { curl -sSf --max-time 5 "${proxy%:*}:9180/startupz" && api_serves; }
-    wait_until 60 "the first instance starts" on directory has_started
-    wait_until 60 "the second instance starts" on file has_started
+    local config=$folder/config/oncegate.toml output
+    # ONCEGATE_UPSTREAM must override the file's address.
+    sed 's|//api:|//overridden:|' docker/config/oncegate.toml | install -D -m 644 /dev/stdin "$config"
+    echo 'mode = "shadow"' >>"$config"
 
-    sed -i 's/"shadow"/"enforce"/' "$config/oncegate.toml"
+    start_backend
+    start_instance directory "$folder/config:/etc/oncegate"
+    start_instance file "$config:/etc/oncegate/oncegate.toml"
+
+    sed -i 's/"shadow"/"enforce"/' "$config"
     output=$(docker exec directory oncegate reload 2>/dev/null)
     expect "the change" "  route create-payment: shadow -> enforce" "${output##*$'\n'}"
     output=$(docker exec file oncegate reload 2>/dev/null)
     expect "the reload of a replaced file" "/etc/oncegate/oncegate.toml is unchanged" "${output%%;*}"
-    docker restart file >/dev/null
-    wait_until 60 "the second instance restarts" on file has_started
+
+    quietly docker restart file
+    on file wait_for_proxy
     expect "the payment" "201 executed pay_1" "$(on directory pay order-1 '{"amount": 1}')"
     expect "the retry on the other instance" "201 replayed pay_1" "$(on file pay order-1 '{"amount": 1}')"
     expect "the route's rule" "400 not-executed key-missing" "$(on file pay '' '{"amount": 1}')"
 
-    echo 'not TOML' >"$config/oncegate.toml"
-    output=$(docker exec directory oncegate reload 2>&1) && fail "$title: an invalid file is reloaded"
-    [[ $output == *"/etc/oncegate/oncegate.toml:1:"* ]] || fail "$title: the reload's errors: $output"
+    echo 'not TOML' >"$config"
+    expect_failure 78 /etc/oncegate/oncegate.toml:1: docker exec directory oncegate reload
     expect "the retry after that" "201 replayed pay_1" "$(on directory pay order-1 '{"amount": 1}')"
+
     # Without a delay, the container can exit before the command does.
     docker exec directory oncegate drain >/dev/null 2>&1 || true
     expect "the exit code after a drain" 0 "$(timeout 60 docker wait directory)"
-    docker rm --force directory file routes-api >/dev/null
+
+    quietly docker rm --force directory file
+    remove_backend
+}
+
+# start_on_platform STORE
+start_on_platform() {
+    quietly docker run --detach --name platform --network backend --publish 8080:10000 --publish 9180:9180 \
+        --env PORT=10000 --env ONCEGATE_UPSTREAM=http://api:9000 --env "ONCEGATE_STORE=$1" platform
+    wait_until 60 "the public port answers" api_serves
 }
 
 hosting_platform() {
-    local context=$folder/platform proxy=http://127.0.0.1:10000 startup=http://127.0.0.1:10001/startupz
-    block() { sed -n "/^\`\`\`$1\$/,/^\`\`\`\$/{//!p}" docs/guides/docker.md; }
-    block 'toml fragment' | install -D -m 600 /dev/stdin "$context/oncegate.toml"
-    block dockerfile >"$context/Dockerfile"
-    build --quiet -t platform "$context" >/dev/null
+    local context=$folder/platform
+    printed "$guide" '{PORT}' | install -D -m 600 /dev/stdin "$context/oncegate.toml"
+    printed "$guide" 'FROM oncegate' >"$context/Dockerfile"
+    quietly build -t platform "$context"
+    start_backend
 
-    docker run --detach --name platform-api --network oncegate_default --env HOST=0.0.0.0 \
-        --volume "$PWD/docker/legacy_api.py:/srv/legacy_api.py:ro" "$(name_of python)" python3 /srv/legacy_api.py >/dev/null
-    # deploy STORE
-    deploy() {
-        docker run --detach --name platform --network oncegate_default --publish 10000:10000 --publish 10001:9180 \
-            --env PORT=10000 --env ONCEGATE_UPSTREAM=http://platform-api:9000 --env "ONCEGATE_STORE=$1" platform >/dev/null
-        wait_until 60 "the public port answers" api_serves
-    }
+    start_on_platform redis://redis:1/2
+    expect "the startup check without a store" 503 "$(status_at "$admin/startupz")"
+    quietly docker rm --force platform
 
-    deploy redis://redis:1/2
-    expect "the startup check without a store" 503 "$(status_at "$startup")"
-    docker rm --force platform >/dev/null
+    start_on_platform redis://redis:6379/2
+    wait_until 60 "the startup check passes" get "$admin/startupz"
+    expect_one_execution
 
-    deploy redis://redis:6379/2
-    wait_until 60 "the startup check passes" curl -sSf "$startup"
-    expect "the payment" "201 executed pay_1" "$(pay order-1 '{"amount": 1}')"
-    expect "the retry" "201 replayed pay_1" "$(pay order-1 '{"amount": 1}')"
-    expect "executions" '"count": 1' "$(api_serves | grep -o '"count": [0-9]*')"
-    docker rm --force platform platform-api >/dev/null
+    quietly docker rm --force platform
+    remove_backend
 }
