@@ -31,7 +31,7 @@ image_files() {
     [[ -d $root/var/lib/oncegate ]] || fail "the image has no state directory"
     expect "shells" "" "$(find "$root" -name sh -o -name bash -o -name dash -o -name busybox)"
 
-    for file in LICENSE-APACHE LICENSE-MIT; do
+    for file in LICENSE-APACHE LICENSE-MIT LICENSE-THIRD-PARTY; do
         cmp "$file" "$share/doc/oncegate/$file"
     done
 
