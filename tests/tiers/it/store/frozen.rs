@@ -1,4 +1,4 @@
-//! Pins the constants and the logic from which record IDs, caller tags and fingerprints are derived.
+//! Pins the constants and logic from which record IDs, caller tags and fingerprints are derived.
 
 mod constants;
 mod requests;
