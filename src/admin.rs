@@ -54,7 +54,7 @@ use self::{
 use crate::{
     file_error,
     jwt::Verifier,
-    report::Report,
+    report::{Checks, Report},
     runtime::shutdown::{Phase, Shutdown},
     store::{self, Store, checks::unresolved::LatestCount},
     telemetry::{log::with_sources, metrics::Metrics, timestamp},
@@ -134,7 +134,7 @@ pub(crate) struct Admin {
     pub(crate) drain: Notify,
     reloads: mpsc::Sender<ReloadRequest>,
     metrics: Arc<Metrics>,
-    report: Box<dyn Fn() -> Report + Send + Sync>,
+    report: Box<dyn Fn(Checks) -> Report + Send + Sync>,
     unknown: LatestCount,
     /// The store and routes in use, as `/overview` shows them.
     configuration: ArcSwap<Value>,
@@ -148,7 +148,7 @@ impl Admin {
         shutdown: Shutdown,
         reloads: mpsc::Sender<ReloadRequest>,
         metrics: Arc<Metrics>,
-        report: Box<dyn Fn() -> Report + Send + Sync>,
+        report: Box<dyn Fn(Checks) -> Report + Send + Sync>,
         unknown: LatestCount,
     ) -> Arc<Self> {
         let readiness_check = ReadinessCheck::new(Arc::clone(&store), shutdown.clone());
@@ -363,25 +363,9 @@ async fn overview(
 }
 
 async fn report(State(admin): State<Arc<Admin>>) -> Json<Report> {
-    let refusal = admin.readiness_check.store_reason().await;
-    let store_problems = [
-        problems::out_of_descriptors(),
-        refusal.map(problems::store_unavailable),
-        problems::data_loss(admin.store.last_data_loss(), timestamp::now()),
-        problems::unresolved(admin.unknown.get()),
-    ];
-
-    let mut report = (admin.report)();
-    report.unknown_records = admin.unknown.current_number(&admin.store).await;
-    report
-        .problems
-        .splice(..0, store_problems.into_iter().flatten());
-
-    let risks = admin.store.durability_risks().into_iter();
-    report.notes.extend(risks.map(problems::not_durable));
-
-    report.summary.present = report.present();
-    Json(report)
+    let reasons = admin.readiness_check.reasons(StoreCheck::Include).await;
+    let checks = problems::check(&admin.store, &admin.unknown, &reasons).await;
+    Json((admin.report)(checks))
 }
 
 async fn not_found() -> ApiError {

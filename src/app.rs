@@ -260,7 +260,7 @@ impl App {
         let server = Server::new(Arc::clone(&proxy));
 
         // Build the admin API and the sources of its metrics.
-        let report = Box::new(move || proxy.report());
+        let report = Box::new(move |checks| proxy.report(checks));
         let unknown = unresolved::spawn_watcher(
             Arc::clone(&store),
             settings.store.timeout,

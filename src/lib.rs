@@ -31,6 +31,7 @@ mod app;
 mod cli;
 mod config;
 mod failpoint;
+mod fault;
 mod file_error;
 mod host_port;
 mod http_client;

@@ -1,12 +1,22 @@
 //! The document that `GET /report` returns, and that `oncegate report` and the console show.
 
-mod present;
+mod notice;
+mod screen;
 
 use std::{collections::BTreeMap, time::Duration};
 
-use oncegate_core::idempotency::shadow::ShadowStats;
+use oncegate_core::idempotency::policy::Mode;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+
+pub(crate) use self::{
+    notice::{Kind, Notice, Recovery},
+    screen::{
+        AnswerClass, AnswerRow, Answers, Card, Count, Line, PartyState, Prediction, RECENT_MINUTES,
+        Repeats, Series, Severity, Summary, Trouble, View,
+    },
+};
+use crate::fault::Fault;
 
 /// How long a data loss or a bypass of the store remains a problem.
 pub(crate) const INCIDENT_PERIOD: Duration = Duration::from_secs(24 * 60 * 60);
@@ -22,8 +32,26 @@ pub(crate) const ALL_OFF_REMEDY: &str =
 pub(crate) const UNKNOWN_REMEDY: &str =
     "use the console or `oncegate keys` (docs/guides/unknown-outcomes.md)";
 
-/// The minutes that a route's recent answers cover, including the current one.
-pub(crate) const RECENT_MINUTES: usize = 15;
+/// What is known about an instance apart from its routes. A report is built from this.
+#[derive(Debug)]
+pub(crate) struct Checks {
+    pub(crate) store_name: &'static str,
+    /// The fraction of the store's size limit that is in use, if it has one.
+    pub(crate) store_usage: Option<f64>,
+    pub(crate) unknown_records: u32,
+    pub(crate) is_draining: bool,
+    pub(crate) conditions: Vec<Condition>,
+    pub(crate) problems: Vec<Notice>,
+    pub(crate) notes: Vec<Notice>,
+}
+
+/// A fault that is known to exist now, whether or not a request has met it.
+#[derive(Debug)]
+pub(crate) struct Condition {
+    pub(crate) fault: Fault,
+    pub(crate) severity: Severity,
+    pub(crate) detail: Option<String>,
+}
 
 /// The report on one instance. `docs/reference/report.md` describes each member.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
@@ -39,110 +67,35 @@ pub(crate) struct Report {
     pub(crate) store_id: Option<String>,
     /// The number of unknown outcomes in the store, including those of other instances.
     pub(crate) unknown_records: u32,
-    pub(crate) problems: Vec<Finding>,
-    pub(crate) notes: Vec<Finding>,
+    pub(crate) problems: Vec<Notice>,
+    pub(crate) notes: Vec<Notice>,
     pub(crate) routes: Vec<RouteReport>,
     /// The busiest requests that matched no route, or only an off `/{*rest}`, by method and path.
     /// It is empty unless `log.path` is set.
     pub(crate) unmatched: BTreeMap<String, u64>,
 }
 
-/// The recent answers of all routes, grouped and worded for people. The wording may change.
-#[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
-pub(crate) struct Summary {
-    pub(crate) headline: String,
-    /// What is wrong now, with the most urgent first. It has each fact once.
-    pub(crate) present: Vec<Concern>,
-    pub(crate) repeats: Repeats,
-    /// The kinds of answers that have occurred, in the order in which a chart stacks them.
-    pub(crate) chart: Vec<Series>,
-    /// The protected requests that got neither a 2xx nor a form redirect.
-    pub(crate) others: Vec<SummaryRow>,
-    /// The requests that were not protected, although they had a key or a `request-hash` route.
-    pub(crate) unprotected: Vec<SummaryRow>,
-    /// One for each shadow route that has had a request to evaluate.
-    pub(crate) predictions: Vec<Prediction>,
-}
-
-/// A finding that is shown directly after the headline.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-pub(crate) struct Concern {
-    #[serde(flatten)]
-    pub(crate) finding: Finding,
-    /// Null if it concerns the whole instance.
-    pub(crate) route: Option<String>,
-    /// Whether it stands for a problem, which fails `oncegate report --check`.
-    pub(crate) is_problem: bool,
-}
-
-/// The repeated requests that were kept from the API.
-#[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
-pub(crate) struct Repeats {
-    pub(crate) count: u64,
-    /// What they got instead, such as `3 got a replay`.
-    pub(crate) text: String,
-}
-
-/// The kind of an answer, which decides its color in the console.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
-)]
-#[serde(rename_all = "kebab-case")]
-pub(crate) enum AnswerClass {
-    Executed,
-    Repeat,
-    Unprotected,
-    Other,
-    Unknown,
-    ServerError,
-}
-
-#[derive(Debug, Serialize, Deserialize, JsonSchema)]
-pub(crate) struct Series {
-    pub(crate) class: AnswerClass,
-    /// The count of each minute. The last one is the current minute.
-    pub(crate) by_minute: [u64; RECENT_MINUTES],
-}
-
-#[derive(Debug, Serialize, Deserialize, JsonSchema)]
-pub(crate) struct SummaryRow {
-    pub(crate) count: u64,
-    pub(crate) route: String,
-    pub(crate) class: AnswerClass,
-    pub(crate) text: String,
-    /// The time since the latest of them ended, such as `6 min`.
-    pub(crate) age: String,
-}
-
-#[derive(Debug, Serialize, Deserialize, JsonSchema)]
-pub(crate) struct Prediction {
-    pub(crate) route: String,
-    /// What enforcing would have done, such as `would have refused 0 of 2 since the start`.
-    pub(crate) text: String,
-}
-
-#[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub(crate) struct RouteReport {
     pub(crate) name: String,
-    #[schemars(extend("enum" = ["enforce", "shadow", "off"]))]
-    pub(crate) mode: String,
+    #[schemars(with = "String", extend("enum" = ["enforce", "shadow", "off"]))]
+    pub(crate) mode: Mode,
     /// Whether people are shown the route. One that is off, or an idle `_defaults`, needs a
     /// problem or a note for that.
     pub(crate) listed: bool,
+    pub(crate) card: Card,
     /// What requests with a key have got in the last 15 minutes, with the largest group first.
     pub(crate) recent: Vec<AnswerGroup>,
     /// Set in enforce mode.
     pub(crate) requests: Option<Requests>,
     /// Set in shadow mode.
-    #[schemars(with = "serde_json::Value")]
-    #[schemars(extend("oneOf" = [{"$ref": "#/components/schemas/ShadowCounts"}, {"type": "null"}]))]
-    pub(crate) shadow: Option<ShadowStats>,
+    pub(crate) shadow: Option<ShadowCounts>,
     /// Headers with `idempoten` in their name, of the latest requests without a key.
     pub(crate) key_like_headers: Vec<String>,
     /// What happens to a retry after no answer from the API.
-    pub(crate) lost_response: Finding,
-    pub(crate) problems: Vec<Finding>,
-    pub(crate) notes: Vec<Finding>,
+    pub(crate) lost_response: Notice<Recovery>,
+    pub(crate) problems: Vec<Notice>,
+    pub(crate) notes: Vec<Notice>,
 }
 
 /// The recent requests whose access lines have the same `status`, `outcome`, `problem` and `cause`.
@@ -165,7 +118,7 @@ pub(crate) struct AnswerGroup {
     pub(crate) by_minute: [u64; RECENT_MINUTES],
 }
 
-#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub(crate) struct Requests {
     pub(crate) executed: u64,
     pub(crate) server_errors: u64,
@@ -178,35 +131,28 @@ pub(crate) struct Requests {
     pub(crate) without_key: u64,
 }
 
-/// One statement of the report. `kind` is for scripts, and the rest is for people.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub(crate) struct Finding {
-    pub(crate) kind: String,
-    pub(crate) message: String,
-    pub(crate) remedy: Option<String>,
+/// What enforce mode would have done with the requests of a shadow route.
+#[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
+pub(crate) struct ShadowCounts {
+    pub(crate) would_execute: u64,
+    pub(crate) would_replay: u64,
+    pub(crate) would_block: u64,
+    /// Counts by problem type.
+    pub(crate) would_reject: BTreeMap<String, u64>,
+    pub(crate) without_key: u64,
+    pub(crate) not_observed: u64,
+    /// Counts by original and duplicate result, such as `201 -> 201`.
+    pub(crate) duplicates: BTreeMap<String, u64>,
+    /// Repeats whose key was a `request-hash`. Each may also be a second, intended operation.
+    pub(crate) repeated_hashes: u64,
 }
 
-impl Finding {
-    pub(crate) fn new(kind: &str, message: impl Into<String>) -> Self {
-        Self {
-            kind: kind.to_owned(),
-            message: message.into(),
-            remedy: None,
-        }
-    }
-
-    /// Adds what the user can do about the finding.
-    #[must_use]
-    pub(crate) fn remedy(self, remedy: &str) -> Self {
-        Self {
-            remedy: Some(remedy.to_owned()),
-            ..self
-        }
-    }
+/// Formats a count as `1 route` or `2 routes`.
+pub(crate) fn counted(count: u64, noun: &str) -> String {
+    let ending = if count == 1 { "" } else { "s" };
+    format!("{count} {noun}{ending}")
 }
 
-/// Formats a count as `1 request` or `2 requests`.
 pub(crate) fn requests(count: u64) -> String {
-    let noun = if count == 1 { "request" } else { "requests" };
-    format!("{count} {noun}")
+    counted(count, "request")
 }

@@ -70,6 +70,8 @@ const MAX_READ_ATTEMPTS: usize = 4;
 /// may also queue. Dropping a future leaves the result unknown, as with
 /// [`StoreError::Indeterminate`]. Every method fails with a [`StoreError`] if the backend does.
 pub struct Store {
+    /// See [`Location::name`].
+    pub(crate) name: &'static str,
     /// Empty while [`open_or_retry`] is still trying.
     backend: OnceLock<Box<dyn Backend>>,
     rows: RowConverter,
@@ -95,6 +97,7 @@ impl Store {
 
     fn without_backend(settings: &Settings, budget: &MemoryBudget) -> Self {
         Self {
+            name: settings.location.name(),
             backend: OnceLock::new(),
             rows: RowConverter::new(settings, budget),
             suspensions: Arc::default(),

@@ -57,6 +57,11 @@ const FILES: &[StaticFile] = &[
         content: include_str!("console/overview.js"),
     },
     StaticFile {
+        path: "/ui/parties.js",
+        media_type: JAVASCRIPT,
+        content: include_str!("console/parties.js"),
+    },
+    StaticFile {
         path: "/ui/recent.js",
         media_type: JAVASCRIPT,
         content: include_str!("console/recent.js"),
@@ -80,6 +85,11 @@ const FILES: &[StaticFile] = &[
         path: "/ui/search.js",
         media_type: JAVASCRIPT,
         content: include_str!("console/search.js"),
+    },
+    StaticFile {
+        path: "/ui/update.js",
+        media_type: JAVASCRIPT,
+        content: include_str!("console/update.js"),
     },
     StaticFile {
         path: "/ui/table.js",

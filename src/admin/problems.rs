@@ -1,4 +1,4 @@
-//! The report's findings that concern the store and the process.
+//! Checks the store and the process for the report.
 
 use std::time::Duration;
 
@@ -6,9 +6,16 @@ use oncegate_core::idempotency::WallMillis;
 
 use super::readiness::NotReady;
 use crate::{
-    report::{Finding, INCIDENT_PERIOD, UNKNOWN_REMEDY},
+    fault::Fault,
+    report::{Checks, Condition, INCIDENT_PERIOD, Kind, Notice, Severity, UNKNOWN_REMEDY},
     runtime::descriptors,
-    store::checks::unresolved::UnknownCount,
+    store::{
+        Store,
+        checks::{
+            unresolved::{LatestCount, UnknownCount},
+            usage::FILLING_RATIO,
+        },
+    },
     telemetry::timestamp,
 };
 
@@ -20,7 +27,70 @@ const MAX_UNKNOWN_AGE: Duration = Duration::from_secs(15 * 60);
 /// fetched only once some are free again.
 const EXHAUSTION_PERIOD: Duration = Duration::from_secs(15 * 60);
 
-pub(super) fn out_of_descriptors() -> Option<Finding> {
+/// `reasons` says why the instance is not ready.
+pub(super) async fn check(store: &Store, unknown: &LatestCount, reasons: &[NotReady]) -> Checks {
+    let problems = [
+        out_of_descriptors(),
+        reasons.iter().copied().find_map(store_unavailable),
+        data_loss(store.last_data_loss(), timestamp::now()),
+        unresolved(unknown.get()),
+    ];
+
+    let store_usage = store.measured_usage();
+    let mut conditions: Vec<_> = reasons.iter().copied().filter_map(outage).collect();
+    if conditions
+        .iter()
+        .all(|outage| outage.fault != Fault::StoreFull)
+    {
+        conditions.extend(store_usage.and_then(filling));
+    }
+
+    Checks {
+        store_name: store.name,
+        store_usage,
+        unknown_records: unknown.current_number(store).await,
+        is_draining: reasons.contains(&NotReady::Draining),
+        conditions,
+        problems: problems.into_iter().flatten().collect(),
+        notes: store
+            .durability_risks()
+            .into_iter()
+            .map(not_durable)
+            .collect(),
+    }
+}
+
+fn outage(reason: NotReady) -> Option<Condition> {
+    let (fault, detail) = match reason {
+        NotReady::Draining => return None,
+        NotReady::StoreUnreachable => (Fault::StoreUnreachable, None),
+        NotReady::NoDescriptorForStore => (Fault::OutOfDescriptors, None),
+        NotReady::StoreRefused => (Fault::StoreError, None),
+        NotReady::StoreNoResponse => (Fault::StoreSlow, None),
+        NotReady::Suspended(reason) => (reason.fault(), Some(reason.logged_cause().phrase)),
+        NotReady::NoSigningKeys => (Fault::NoSigningKeys, None),
+    };
+
+    Some(Condition {
+        fault,
+        severity: Severity::Problem,
+        detail: detail.map(str::to_owned),
+    })
+}
+
+fn filling(ratio: f64) -> Option<Condition> {
+    let percent = ratio * 100.0;
+
+    (ratio >= FILLING_RATIO).then(|| Condition {
+        fault: Fault::StoreFilling,
+        severity: Severity::Warning,
+        detail: Some(format!(
+            "it is {percent:.0}% full, and new keys will be refused before it reaches its limit"
+        )),
+    })
+}
+
+fn out_of_descriptors() -> Option<Notice> {
     let elapsed = descriptors::time_since_exhaustion().filter(|time| *time <= EXHAUSTION_PERIOD)?;
 
     let ago = elapsed.as_secs();
@@ -29,20 +99,25 @@ pub(super) fn out_of_descriptors() -> Option<Finding> {
         "oncegate ran out of file descriptors {ago} s ago, and could not accept or open \
          connections; its limit is {limit}"
     );
-    Some(Finding::new("out-of-descriptors", message).remedy(descriptors::REMEDY))
+    Some(Notice::new(Kind::OutOfDescriptors, message).remedy(descriptors::REMEDY))
 }
 
-pub(super) fn store_unavailable(reason: NotReady) -> Finding {
+fn store_unavailable(reason: NotReady) -> Option<Notice> {
+    if let NotReady::Draining | NotReady::NoSigningKeys = reason {
+        return None;
+    }
+
     let message = format!("new keys are refused ({})", reason.description());
-    Finding::new("store-unavailable", message)
-        .remedy("run `oncegate doctor`, and see docs/troubleshooting.md")
+    let problem = Notice::new(Kind::StoreUnavailable, message)
+        .remedy("run `oncegate doctor`, and see docs/troubleshooting.md");
+    Some(problem)
 }
 
-pub(super) fn not_durable(risk: String) -> Finding {
-    Finding::new("store-not-durable", risk).remedy("correct this before you go live")
+fn not_durable(risk: String) -> Notice {
+    Notice::new(Kind::StoreNotDurable, risk).remedy("correct this before you go live")
 }
 
-pub(super) fn data_loss(detected_at: Option<WallMillis>, now: WallMillis) -> Option<Finding> {
+fn data_loss(detected_at: Option<WallMillis>, now: WallMillis) -> Option<Notice> {
     let detected_at = detected_at.filter(|time| now.since(*time) <= INCIDENT_PERIOD)?;
 
     let message = format!(
@@ -50,10 +125,10 @@ pub(super) fn data_loss(detected_at: Option<WallMillis>, now: WallMillis) -> Opt
         timestamp::rfc3339_seconds(detected_at)
     );
     let remedy = "retries of earlier requests execute again, so check the API for duplicates";
-    Some(Finding::new("data-loss", message).remedy(remedy))
+    Some(Notice::new(Kind::DataLoss, message).remedy(remedy))
 }
 
-pub(super) fn unresolved(unknown: UnknownCount) -> Option<Finding> {
+fn unresolved(unknown: UnknownCount) -> Option<Notice> {
     let UnknownCount {
         totals,
         is_complete,
@@ -73,7 +148,7 @@ pub(super) fn unresolved(unknown: UnknownCount) -> Option<Finding> {
         "{bound}{} {outcomes} unknown, and the oldest is {age} old",
         totals.count
     );
-    Some(Finding::new("unresolved", message).remedy(UNKNOWN_REMEDY))
+    Some(Notice::new(Kind::Unresolved, message).remedy(UNKNOWN_REMEDY))
 }
 
 #[cfg(test)]

@@ -144,7 +144,7 @@ impl ReadinessCheck {
         }
 
         if store_check == StoreCheck::Include {
-            reasons.extend(self.store_reason().await);
+            reasons.extend(self.ping_store().await.err());
         }
 
         if let Some(verifier) = self.verifier.load().as_ref()
@@ -153,14 +153,6 @@ impl ReadinessCheck {
             reasons.push(NotReady::NoSigningKeys);
         }
         reasons
-    }
-
-    /// Returns why the store makes this instance refuse new keys, if it does.
-    pub(super) async fn store_reason(&self) -> Option<NotReady> {
-        if !self.has_protected_routes.load(Relaxed) {
-            return None;
-        }
-        self.ping_store().await.err()
     }
 
     /// Answers `/startupz`. Returns `None` if this instance can use its store, and otherwise the

@@ -48,7 +48,7 @@ impl Fixture {
             shutdown.clone(),
             reloads,
             Metrics::new(),
-            Box::new(Report::default),
+            Box::new(|_| Report::default()),
             LatestCount::default(),
         );
         admin.apply_settings(&settings_with_token(token));

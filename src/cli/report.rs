@@ -1,10 +1,10 @@
-//! `oncegate report`: prints the recent answers, problems and counts of a running instance.
+//! `oncegate report`: lays out the report of a running instance.
 
-mod recent;
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
 
-use std::{cmp::Reverse, collections::BTreeMap};
-
-use oncegate_core::idempotency::shadow::ShadowStats;
 use serde_json::json;
 
 use super::{
@@ -13,12 +13,15 @@ use super::{
     error::CliError,
     output::{self, Format},
 };
-use crate::report::{Finding, Report, Requests, RouteReport, requests};
+use crate::report::{
+    AnswerRow, Count, Line, Repeats, Report, RouteReport, Severity, Summary, Trouble,
+};
 
 /// Show what clients are getting, an instance's problems, and the counts of each route
 ///
-/// Starts with what requests with a key got in the last 15 minutes, and with what is wrong now. The
-/// counts of each route cover one instance since its startup.
+/// Starts with what requests with a key got in the last 15 minutes, and with the trouble of each
+/// party: the clients, oncegate, the store and the API. The counts of each route cover one instance
+/// since its startup.
 ///
 /// The kinds of problems and notes are experimental, and may change in a minor release.
 ///
@@ -45,27 +48,26 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
         Format::Json => output::print_json(&json!(report)),
     };
 
-    let concerns = report.summary.present.iter();
-    let problem_count = concerns.filter(|concern| concern.is_problem).count();
-    if args.check && problem_count > 0 {
-        let problems = output::pluralize(problem_count, "problem");
-        return Err(CliError::failed(format!("{problems} found")));
+    let of_routes = report.routes.iter().flat_map(|route| &route.problems);
+    let problems = report.problems.iter().chain(of_routes);
+    let kinds: BTreeSet<&str> = problems.map(|problem| problem.kind.into()).collect();
+    if args.check && !kinds.is_empty() {
+        let count = output::pluralize(kinds.len(), "problem");
+        let kinds = Vec::from_iter(kinds).join(", ");
+        return Err(CliError::failed(format!("{count} found: {kinds}")));
     }
     Ok(printed)
 }
 
 fn render(report: &Report) -> String {
-    let mut text = recent::render(&report.summary);
+    let mut text = summary_text(&report.summary);
 
     text += &format!("\nSince the start at {}", report.since);
     if let Some(id) = &report.store_id {
         text += &format!(" (store ID {})", id.escape_debug());
     }
 
-    let mut details = String::new();
-    for note in report.other_notes() {
-        details += &finding_text("note", note);
-    }
+    let mut details: String = report.summary.notes.iter().map(line_text).collect();
     for route in report.routes.iter().filter(|route| route.listed) {
         details += &route_text(route);
     }
@@ -93,149 +95,144 @@ fn unmatched_text(counts: &BTreeMap<String, u64>) -> String {
     text
 }
 
-fn route_text(route: &RouteReport) -> String {
-    let mut text = format!("{} ({})", route.name.escape_debug(), route.mode);
-
-    let counts: Vec<_> = route.requests.iter().flat_map(count_texts).collect();
-    if !counts.is_empty() {
-        text += &format!(": {}", counts.join(", "));
-    }
-    text.push('\n');
-
-    if let Some(stats) = &route.shadow {
-        text += &predictions_text(stats);
-        text += &unevaluated_text(stats);
-        text += &duplicates_text(stats);
-    }
-    for header in &route.key_like_headers {
-        text += &format!("  requests without a key had the header `{header}`\n");
-    }
-
-    let is_default = matches!(&*route.lost_response.kind, "operator" | "unprotected");
-    if !is_default {
-        text += &finding_text("if the API does not answer", &route.lost_response);
-    }
-    for note in &route.notes {
-        text += &finding_text("note", note);
-    }
-    text
-}
-
-/// Words each count that is not zero.
-fn count_texts(counts: &Requests) -> Vec<String> {
-    let totals = [
-        ("executed", counts.executed),
-        ("with a stored server error", counts.server_errors),
-        ("replayed", counts.replayed),
-        ("released", counts.released),
-        ("unknown", counts.unknown),
-        ("cancelled", counts.cancelled),
-        ("without a key", counts.without_key),
-    ];
-    let mut texts: Vec<_> = totals
-        .iter()
-        .filter(|(_label, count)| *count > 0)
-        .map(|(label, count)| format!("{count} {label}"))
+fn summary_text(summary: &Summary) -> String {
+    let answers = &summary.answers;
+    let troubles = summary.troubles.iter().map(trouble_text);
+    let present: String = troubles
+        .chain(summary.present.iter().map(line_text))
         .collect();
 
-    for (problem_type, count) in &counts.rejected {
-        texts.push(format!("{count} rejected with {problem_type}"));
+    let mut rest = repeats_text(&answers.repeats);
+    rest += &rows_text("Other answers", &answers.others);
+    rest += &rows_text("Not protected", &answers.unprotected);
+    for prediction in &summary.predictions {
+        let route = prediction.route.escape_debug();
+        rest += &format!("Enforcing {route} {}\n", prediction.text);
     }
-    texts
+
+    let has_both = !present.is_empty() && !rest.is_empty();
+    let separator = if has_both { "\n" } else { "" };
+    format!(
+        "{}: {}.\n{present}{separator}{rest}",
+        answers.period, answers.headline
+    )
 }
 
-fn finding_text(label: &str, finding: &Finding) -> String {
-    let mut text = format!("  {label}: {}\n", finding.message);
-    if let Some(remedy) = &finding.remedy {
+fn trouble_text(trouble: &Trouble) -> String {
+    let mark = match trouble.severity {
+        Severity::Note => '-',
+        Severity::Warning => '!',
+        Severity::Problem => '✗',
+    };
+
+    let mut text = format!("  {mark} {}: {}", trouble.party_name, trouble.title);
+    if !trouble.details.is_empty() {
+        text += &format!(" ({})", trouble.details.join("; "));
+    }
+    format!("{text}\n    {}\n", trouble.remedy)
+}
+
+fn line_text(line: &Line) -> String {
+    let label = match line.severity {
+        Severity::Note => "note",
+        Severity::Warning => "warning",
+        Severity::Problem => "problem",
+    };
+
+    let mut text = match &line.route {
+        Some(route) => format!(
+            "  {} has a {label}: {}\n",
+            route.escape_debug(),
+            line.message
+        ),
+        None => format!("  {label}: {}\n", line.message),
+    };
+    if let Some(remedy) = &line.remedy {
         text += &format!("    {remedy}\n");
     }
     text
 }
 
-/// Returns a row for each thing that enforce mode would have done, with its count and share.
-fn predictions_text(stats: &ShadowStats) -> String {
-    let total = stats.observed();
-    let mut text = String::new();
-    let mut add_row = |count: u64, prediction: &str| {
-        if count > 0 {
-            let percent = count as f64 * 100.0 / total as f64;
-            text += &format!("  {count:>10}  {percent:5.1} %  would have been {prediction}\n");
-        }
-    };
+fn repeats_text(Repeats { count, parts }: &Repeats) -> String {
+    let parts = parts.join(", ");
+    match count {
+        0 => String::new(),
+        1 => format!("1 repeated request was kept from the API: {parts}.\n"),
+        _ => format!("{count} repeated requests were kept from the API: {parts}.\n"),
+    }
+}
 
-    add_row(stats.would_execute, "executed (first use of the key)");
-    add_row(stats.would_replay, "replayed");
-    add_row(stats.would_block, "blocked (original still in progress)");
-    for (reason, count) in &stats.would_reject {
-        let prediction = format!("rejected: {reason}{}", reason_hint(reason));
-        add_row(*count, prediction.trim_end());
+fn rows_text(title: &str, rows: &[AnswerRow]) -> String {
+    if rows.is_empty() {
+        return String::new();
+    }
+
+    let (mut route_width, mut text_width) = (0, 0);
+    for row in rows {
+        route_width = route_width.max(row.route.escape_debug().count());
+        text_width = text_width.max(row.text.chars().count());
+    }
+
+    let mut text = format!("{title}:\n");
+    for row in rows {
+        let route = row.route.escape_debug().to_string();
+        text += &format!(
+            "{:>6}  {route:route_width$}  {:text_width$}  last {} ago\n",
+            row.count, row.text, row.age
+        );
     }
     text
 }
 
-/// Counts the requests for which shadow mode has no prediction.
-fn unevaluated_text(stats: &ShadowStats) -> String {
-    let mut text = String::new();
-    if stats.without_key > 0 {
-        let count = requests(stats.without_key);
-        text += &format!("  {count} had no key and would have been forwarded unprotected\n");
+fn route_text(
+    RouteReport {
+        name, mode, card, ..
+    }: &RouteReport,
+) -> String {
+    let mut text = format!("{} ({})", name.escape_debug(), mode.as_str());
+
+    let counts: Vec<_> = card
+        .counts
+        .iter()
+        .map(|row| format!("{} {}", row.count, row.label))
+        .collect();
+    if !counts.is_empty() {
+        text += &format!(": {}", counts.join(", "));
     }
-    if stats.not_observed > 0 {
-        let count = requests(stats.not_observed);
-        let causes = "the store or the lookup of the caller failed, or there were too many";
-        text += &format!("  {count} could not be evaluated ({causes})\n");
-    }
+    text.push('\n');
+
+    text += &predictions_text(&card.predictions);
+    text += &duplicates_text(&card.duplicates);
+    text.extend(card.facts.iter().map(|fact| format!("  {fact}\n")));
+    text.extend(card.notes.iter().map(line_text));
     text
 }
 
-/// Lists the duplicates that shadow mode forwarded, with a row for each pair of the original's
-/// outcome and the duplicate's status, such as `running -> 201`.
-fn duplicates_text(stats: &ShadowStats) -> String {
+fn predictions_text(rows: &[Count]) -> String {
+    let total: u64 = rows.iter().map(|row| row.count).sum();
+
     let mut text = String::new();
-
-    let total = stats.total_duplicates();
-    if total > 0 {
-        let grouping = "grouped by original outcome and duplicate's status";
-        text += &format!("  duplicates that reached the API: {total}, {grouping}\n");
-    }
-
-    for (pair, count) in &stats.duplicates {
-        text += &format!("  {count:>10}  {pair}");
-        if is_probable_double_execution(pair) {
-            text += "   probably executed twice";
-            if stats.repeated_hashes > 0 {
-                text += ", or two intended orders";
-            }
-        }
+    for row in rows {
+        let percent = row.count as f64 * 100.0 / total as f64;
+        text += &format!("  {:>10}  {percent:5.1} %  {}", row.count, row.label);
+        text.extend(row.hint.iter().map(|hint| format!(" ({hint})")));
         text.push('\n');
     }
     text
 }
 
-fn reason_hint(reason: &str) -> &'static str {
-    match reason {
-        "key-reused" => " (same key, different request)",
-        "key-missing" => " (key.required; for a browser's form, see docs/guides/html-forms.md)",
-        "caller-unknown" => " (no credential listed in `scope`, or an invalid token)",
-        "caller-changed" => " (key first used with a different credential or tenant header)",
-        "outcome-unknown" => " (the original may or may not have executed)",
-        "request-too-large" => " (max_request_body)",
-        _ => "",
+fn duplicates_text(rows: &[Count]) -> String {
+    let total: u64 = rows.iter().map(|row| row.count).sum();
+    if total == 0 {
+        return String::new();
     }
-}
 
-/// Returns whether the duplicate got a 2xx or a form redirect while the original had got one too,
-/// was running, or had an unknown outcome. `pair` is the original's outcome and the duplicate's
-/// status, such as `running -> 201`.
-fn is_probable_double_execution(pair: &str) -> bool {
-    let Some((original, duplicate)) = pair.split_once(" -> ") else {
-        return false;
-    };
-
-    let is_success = |status: &str| status.starts_with('2') || matches!(status, "302" | "303");
-    let original_may_have_run = is_success(original) || matches!(original, "running" | "unknown");
-
-    // An original keeps a 307 or 308 only if its route stores that status.
-    let is_stored_redirect = matches!(original, "307" | "308") && duplicate == original;
-    is_stored_redirect || (original_may_have_run && is_success(duplicate))
+    let grouping = "grouped by original outcome and duplicate's status";
+    let mut text = format!("  duplicates that reached the API: {total}, {grouping}\n");
+    for row in rows {
+        text += &format!("  {:>10}  {}", row.count, row.label);
+        text.extend(row.hint.iter().map(|hint| format!("   {hint}")));
+        text.push('\n');
+    }
+    text
 }

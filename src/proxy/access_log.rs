@@ -23,11 +23,12 @@ use super::{
     recent::{self, Answer, RecentAnswers},
     reply::{
         IdempotencyStatus,
-        problem::{Problem, cause},
+        problem::{Problem, ProblemType, cause},
     },
     request::{InboundHead, RequestContext, client, is_trusted, is_unread_key_header},
 };
 use crate::{
+    fault::Cause,
     telemetry::{
         metrics::{AnswerKind, RequestOutcome, RouteMetrics},
         otlp::{RequestInfo, RequestSpan, ResponseInfo},
@@ -101,9 +102,9 @@ pub(crate) struct AccessLog {
     /// can drop the request at any point. Every other ending overwrites it.
     pub(super) outcome: RequestOutcome,
     idempotency_status: Option<IdempotencyStatus>,
-    problem: Option<&'static str>,
+    problem: Option<ProblemType>,
     /// Why the request has its `problem` or, without one, why it is unprotected or denied.
-    pub(super) cause: Option<&'static str>,
+    pub(super) cause: Option<Cause>,
     /// Time since the request's existing record was last written.
     pub(super) age: Option<Duration>,
     pub(super) timings: Timings,
@@ -241,7 +242,7 @@ impl AccessLog {
 
     pub(super) fn set_problem(&mut self, problem: &Problem, outcome: RequestOutcome) {
         self.outcome = outcome;
-        self.problem = Some(problem.kind.into());
+        self.problem = Some(problem.kind);
         self.cause = problem.cause;
     }
 
@@ -330,18 +331,25 @@ impl AccessLog {
         self.bytes = self.bytes.saturating_add(bytes as u64);
     }
 
-    /// Returns the `outcome` field of the log line and the span, which is usually the response's
-    /// `Idempotency-Status`.
-    fn logged_outcome(&self) -> Option<&'static str> {
+    fn answer(&self) -> Answer {
+        // A disconnect during the upload still produces an error response. The client never
+        // receives that response, so its status and problem are left out.
         if self.outcome == RequestOutcome::Abandoned {
-            return Some("abandoned");
+            return Answer {
+                client_closed: self.client_closed,
+                ..Answer::default()
+            };
         }
 
-        match self.idempotency_status {
-            Some(idempotency_status) => Some(idempotency_status.as_str()),
-            None if self.outcome == RequestOutcome::Passthrough => Some("unprotected"),
-            // The request had no key and was rejected. The `problem` field gives the cause.
-            None => None,
+        let is_passthrough = self.outcome == RequestOutcome::Passthrough;
+        let unprotected = is_passthrough.then_some(IdempotencyStatus::Unprotected);
+        Answer {
+            status: self.status,
+            outcome: self.idempotency_status.or(unprotected),
+            problem: self.problem,
+            cause: self.cause,
+            client_closed: self.client_closed,
+            repeat: recent::is_repeat(self.outcome),
         }
     }
 
@@ -352,17 +360,17 @@ impl AccessLog {
         }
     }
 
-    fn write(&self, total: Duration) {
+    fn write(&self, answer: &Answer, total: Duration) {
         tracing::info!(
             target: TARGET,
             client = self.client.map(tracing::field::display),
             method = %self.method,
             route = self.route.as_ref().map_or("-", |route| &*route.name.0),
             path = self.logged_path(),
-            status = self.status.map(|status| status.as_u16()),
-            outcome = self.logged_outcome(),
-            problem = self.problem,
-            cause = self.cause,
+            status = answer.status.map(|status| status.as_u16()),
+            outcome = answer.logged_outcome(),
+            problem = answer.logged_problem(),
+            cause = answer.logged_cause(),
             cancellation = self.is_cancellation.then_some(true),
             age_seconds = self.age.map(seconds),
             record_id = self.record_id.map(tracing::field::display),
@@ -394,36 +402,20 @@ impl Drop for AccessLog {
         let histogram = self.route_metrics.durations.get(self.outcome);
         histogram.observe(total);
 
-        // A disconnect during the upload still produces an error response. The client never
-        // receives that response, so its status and problem are left out.
-        if self.outcome == RequestOutcome::Abandoned {
-            self.status = None;
-            self.problem = None;
-            self.cause = None;
-        }
-
-        let outcome = self.logged_outcome();
+        let answer = self.answer();
         if let Some(recent_answers) = &self.recent_answers {
-            let answer = Answer {
-                status: self.status,
-                outcome,
-                problem: self.problem,
-                cause: self.cause,
-                client_closed: self.client_closed,
-                repeat: recent::is_repeat(self.outcome),
-            };
             if self.has_no_caller {
                 recent_answers.add_without_caller(answer, timestamp::now());
             } else {
-                recent_answers.add(answer, self.outcome, timestamp::now());
+                recent_answers.add(answer, timestamp::now());
             }
         }
 
-        self.write(total);
+        self.write(&answer, total);
         self.span.end(|| ResponseInfo {
-            status: self.status,
-            outcome,
-            problem: self.problem,
+            status: answer.status,
+            outcome: answer.logged_outcome(),
+            problem: answer.logged_problem(),
             record_id: self.record_id,
         });
     }

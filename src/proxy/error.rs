@@ -24,7 +24,10 @@ use super::{
     },
     request::{RequestContext, validate::ProtocolError},
 };
-use crate::{runtime::descriptors, telemetry::metrics::RequestOutcome};
+use crate::{
+    fault::{Cause, Fault},
+    telemetry::metrics::RequestOutcome,
+};
 
 /// Why a routed request gets a problem document instead of an upstream or stored response.
 #[derive(Debug, derive_more::From)]
@@ -33,10 +36,7 @@ pub(super) enum ProxyError {
     #[from]
     Rejected(Rejection),
     /// Like `Rejected`, with a more exact cause for the log than `rejection` holds.
-    RejectedBecause {
-        rejection: Rejection,
-        cause: &'static str,
-    },
+    RejectedBecause { rejection: Rejection, cause: Cause },
     #[from]
     Protocol(ProtocolError),
     /// The client disconnected while waiting for another request with its key. `started_at` is when
@@ -63,7 +63,7 @@ pub(super) enum ProxyError {
     LoggedOut(LoggedOut),
     /// The `replay.authorize` request, which checks that the caller may get a stored response,
     /// failed or got an unusable response.
-    AuthorizationFailed,
+    AuthorizationFailed(Fault),
     /// The `replay.authorize` request got no response in time.
     AuthorizationTimedOut,
 }
@@ -73,14 +73,14 @@ pub(super) enum ProxyError {
 pub(super) struct NoAnswer {
     pub(super) reason: UnknownReason,
     /// The cause for the access log, which is more exact than the stored `reason`.
-    pub(super) cause: &'static str,
+    pub(super) cause: Cause,
 }
 
 /// An answer to a `forward-auth` or `replay.authorize` request that says that nobody is logged in,
 /// in a form that the client must not get, such as a redirect.
 #[derive(Debug)]
 pub(crate) struct LoggedOut {
-    pub(super) cause: &'static str,
+    pub(super) cause: Cause,
     /// The answer's CORS headers, without which a page on another origin cannot read the 401.
     pub(super) cors_headers: HeaderList,
 }
@@ -126,7 +126,7 @@ impl ProxyError {
             Self::StillRunning | Self::NoResponse(_) | Self::ResponseTruncated { .. } => {
                 RequestOutcome::Executed
             }
-            Self::LoggedOut(_) | Self::AuthorizationFailed | Self::AuthorizationTimedOut => {
+            Self::LoggedOut(_) | Self::AuthorizationFailed(_) | Self::AuthorizationTimedOut => {
                 RequestOutcome::Denied
             }
         }
@@ -136,7 +136,7 @@ impl ProxyError {
         match self {
             Self::Rejected(rejection) => Problem::rejection(rejection, policy, headers),
             Self::RejectedBecause { rejection, cause } => {
-                Problem::rejection(rejection, policy, headers).with_cause(cause)
+                Problem::rejection(rejection, policy, headers).with_cause(*cause)
             }
             Self::Settling {
                 rejection,
@@ -157,7 +157,7 @@ impl ProxyError {
             }
             Self::StillRunning => still_running(policy),
             Self::NoResponse(NoAnswer { reason, cause }) => {
-                no_response(*reason, &policy.unknown).with_cause(cause)
+                no_response(*reason, &policy.unknown).with_cause(*cause)
             }
             Self::ResponseTruncated {
                 original_status,
@@ -166,23 +166,25 @@ impl ProxyError {
             Self::LoggedOut(LoggedOut {
                 cause,
                 cors_headers,
-            }) => Problem::logged_out(cors_headers.clone()).with_cause(cause),
-            Self::AuthorizationFailed => Problem::new(
+            }) => Problem::logged_out(cors_headers.clone()).with_cause(*cause),
+            Self::AuthorizationFailed(fault) => Problem::new(
                 ProblemType::UpstreamUnreachable,
                 "A response is stored for this idempotency key, but the authorization check \
                  required to replay it could not be completed. This request was not executed; \
                  retry with the same key.",
             )
-            .with_cause(descriptors::exhausted_or(
-                "the `replay.authorize` request failed",
-            )),
+            .with_cause(
+                fault
+                    .because("the `replay.authorize` request failed")
+                    .unless_out_of_descriptors(),
+            ),
             Self::AuthorizationTimedOut => Problem::new(
                 ProblemType::UpstreamTimeout,
                 "A response is stored for this idempotency key, but the authorization check \
                  required to replay it timed out. This request was not executed; retry with the \
                  same key.",
             )
-            .with_cause("the `replay.authorize` request timed out"),
+            .with_cause(Fault::ApiSlow.because("the `replay.authorize` request timed out")),
         }
     }
 }
@@ -232,7 +234,7 @@ fn response_truncated(
     Problem::new(ProblemType::ResponseNotStored, detail)
         .with_status(StatusCode::BAD_GATEWAY)
         .with_title("Upstream response incomplete")
-        .with_cause(cause::not_stored(NotStored::Broken))
+        .with_cause(Fault::ResponseLost.because(cause::not_stored(NotStored::Broken).phrase))
         .with_idempotency_status(idempotency_status)
         .with_member("original_status", Some(json!(original_status.as_u16())))
 }
@@ -329,7 +331,7 @@ mod tests {
     async fn retry_after_and_allow_depend_on_problem() {
         let timed_out = ProxyError::NoResponse(NoAnswer {
             reason: UnknownReason::UpstreamTimeout,
-            cause: "timed out",
+            cause: Fault::ApiSlow.because("timed out"),
         });
         let response = response_to(timed_out).await;
         assert_eq!(response.headers().get("retry-after"), None);

@@ -6,6 +6,7 @@
 mod duplicates;
 mod route;
 mod running;
+mod shadow;
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -28,7 +29,8 @@ use self::{
 };
 use super::{ConfigSnapshot, request::RequestContext};
 use crate::{
-    report::{Finding, INCIDENT_PERIOD, Report, requests},
+    fault::Cause,
+    report::{Checks, INCIDENT_PERIOD, Kind, Notice, requests},
     telemetry::{
         metrics::{RouteEvent, Sample},
         timestamp,
@@ -78,7 +80,7 @@ impl Observations {
         let request = &context.inbound.parts;
 
         // Paths may contain secrets, so listing them requires `log.path`.
-        if context.config.settings.log_path && is_unmatched(route) {
+        if context.config.settings.log_path && route.is_fallback() {
             let mut unmatched = self.unmatched.lock();
             unmatched.add(request.method.as_str(), request.uri.path());
         }
@@ -122,7 +124,7 @@ impl Observations {
         request: &ObservedRequest,
         effect: Effect,
     ) {
-        // Anyone can send requests that fail, so they must not displace or cause any finding.
+        // Anyone can send requests that fail, so they must not displace or cause any notice.
         if effect == Effect::Failed {
             return;
         }
@@ -158,11 +160,12 @@ impl Observations {
         self.replayed_server_errors.lock().add(timestamp::now());
     }
 
-    /// Adds what is not about one route to `report`.
-    pub(super) fn add_to(&self, report: &mut Report) {
-        let now = timestamp::now();
-        report.unmatched = self.unmatched.lock().busiest();
+    pub(super) fn busiest_unmatched(&self) -> BTreeMap<String, u64> {
+        self.unmatched.lock().busiest()
+    }
 
+    /// Adds the problems and notes that are not about one route.
+    pub(super) fn add_to(&self, checks: &mut Checks, now: WallMillis) {
         let bypassed = self.bypassed.lock().total(now);
         if bypassed > 0 {
             let message = format!(
@@ -170,9 +173,9 @@ impl Observations {
                 requests(bypassed)
             );
             let remedy = "those left no record, so check the API for duplicates";
-            report
+            checks
                 .problems
-                .push(Finding::new("bypassed", message).remedy(remedy));
+                .push(Notice::new(Kind::Bypassed, message).remedy(remedy));
         }
 
         let stored = self.stored_server_errors.lock().total(now);
@@ -186,9 +189,9 @@ impl Observations {
             );
             let remedy = "list the errors with `oncegate keys list --state completed --status \
                  5xx`, and clear them (docs/guides/server-errors.md)";
-            report
+            checks
                 .notes
-                .push(Finding::new("server-errors", message).remedy(remedy));
+                .push(Notice::new(Kind::ServerErrors, message).remedy(remedy));
         }
     }
 
@@ -201,12 +204,6 @@ impl Observations {
             .flat_map(|((name, _), route)| route.shadow_samples(name))
             .collect()
     }
-}
-
-/// Returns whether `route` gets the requests that have no route of their own.
-fn is_unmatched(route: &Route) -> bool {
-    let is_off_catch_all = route.policy.mode == Mode::Off && route.matcher.path.is_any();
-    is_off_catch_all || route.template().is_none()
 }
 
 fn record_passthrough(
@@ -239,7 +236,7 @@ fn record_passthrough(
         }
         PassthroughReason::Grpc => "gRPC is not supported",
         PassthroughReason::NotObserved => {
-            let reason = "the body that `when` needs was not read to its end";
+            let reason = Cause::no_fault("the body that `when` needs was not read to its end");
             return observations.record_not_observed(route, reason);
         }
         PassthroughReason::Off | PassthroughReason::Preflight => return,

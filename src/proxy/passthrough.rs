@@ -222,7 +222,7 @@ impl NoResponse {
                 let cause = if progress.awaits_client() {
                     cause::UPLOAD_STALLED
                 } else {
-                    log.warn(MESSAGE, cause::RESPONSE_TIMEOUT);
+                    log.warn(MESSAGE, cause::RESPONSE_TIMEOUT.phrase);
                     cause::RESPONSE_TIMEOUT
                 };
 

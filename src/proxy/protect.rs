@@ -44,6 +44,7 @@ use super::{
     request::{RequestContext, request_head},
 };
 use crate::{
+    fault::Cause,
     store::StoreError,
     telemetry::metrics::RequestOutcome,
     upstream::{TrialResult, WaitState, headers::RequestKind},
@@ -70,7 +71,7 @@ pub(super) async fn protect(
         match identify(context, route, &wait.destination(upstream), access).await {
             Ok(Identified::Caller(caller)) => break caller,
             Ok(Identified::Denied(response)) => {
-                access.cause = Some("the API denied the `forward-auth` request");
+                access.cause = Some(Cause::no_fault("the API denied the `forward-auth` request"));
                 return Ok(Box::pin(deny(context, *response, upload)).await);
             }
             Ok(Identified::LoggedOut(logged_out)) => return Err(logged_out.into()),

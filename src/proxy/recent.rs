@@ -3,22 +3,29 @@
 //! The counts need only a request's finished access line, so they show a failure whatever its
 //! cause. No request acts on them.
 
-use std::{array, cmp::Reverse, collections::BTreeMap};
+mod answer;
+mod tally;
 
-use http::{HeaderMap, StatusCode};
-use oncegate_core::idempotency::{Admission, Overload, PassthroughReason, Rejection, WallMillis};
+use std::{cmp::Reverse, collections::BTreeMap};
+
+use http::HeaderMap;
+use oncegate_core::idempotency::{Admission, PassthroughReason, Rejection, WallMillis};
 use parking_lot::Mutex;
 
-use super::{Settings, reply::problem::cause};
+pub(super) use self::{
+    answer::Answer,
+    tally::{Counter, Tally},
+};
+use super::Settings;
 use crate::{
-    report::{AnswerGroup, Finding, RECENT_MINUTES, requests},
+    fault::Cause,
+    report::{AnswerGroup, Kind, Notice, RECENT_MINUTES, requests},
     telemetry::{metrics::RequestOutcome, timestamp},
 };
 
 /// The minutes that decide whether a route's requests are failing. The alert
 /// `OncegateRequestsFailing` must wait longer than this, or one burst would fire it.
 const FAILING_MINUTES: usize = 5;
-const _: () = assert!(FAILING_MINUTES <= RECENT_MINUTES);
 
 /// Fewer failures are no problem, so that a single timeout on a quiet route is none.
 const MIN_FAILURES: u64 = 5;
@@ -39,17 +46,6 @@ pub(super) fn is_counted(admission: &Admission, settings: &Settings, headers: &H
     }
 }
 
-/// Returns whether an answer is a redirect with which an application confirms a form. One that has
-/// released its key or left the outcome unknown is not. A 307 or 308 usually precedes the
-/// operation, so it counts only on a route that stores it.
-pub(super) fn is_form_redirect(status: Option<u16>, outcome: Option<&str>) -> bool {
-    matches!(
-        (status, outcome),
-        (Some(302 | 303 | 307 | 308), Some("executed" | "replayed"))
-            | (Some(302 | 303), Some("unprotected"))
-    )
-}
-
 /// Returns whether a request repeated an earlier one, and was kept from the API for that reason.
 pub(super) fn is_repeat(outcome: RequestOutcome) -> bool {
     matches!(
@@ -62,108 +58,27 @@ pub(super) fn is_repeat(outcome: RequestOutcome) -> bool {
     )
 }
 
-/// Returns whether the recent answers reach back to `time`.
-pub(super) fn covers(time: WallMillis, now: WallMillis) -> bool {
-    minute_of(now) < minute_of(time) + RECENT_MINUTES as u64
-}
-
-/// The fields of an access line that say what the client got.
-///
-/// The strings are constants and a status has three digits, so the number of different answers is
-/// bounded.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Answer {
-    /// `None` if the client left before the response.
-    pub(super) status: Option<StatusCode>,
-    pub(super) outcome: Option<&'static str>,
-    pub(super) problem: Option<&'static str>,
-    pub(super) cause: Option<&'static str>,
-    pub(super) client_closed: bool,
-    pub(super) repeat: bool,
-}
-
-impl Answer {
-    fn is_success(&self) -> bool {
-        self.status.is_some_and(|status| status.is_success())
-            || is_form_redirect(self.status.map(u16::from), self.outcome)
-    }
-
-    /// Returns whether this is a 5xx of oncegate's own that an operator has to look into.
-    fn is_failure(&self, outcome: RequestOutcome) -> bool {
-        let is_server_error = self.status.is_some_and(|status| status.is_server_error());
-        if !is_server_error || self.problem.is_none() {
-            return false;
-        }
-
-        match outcome {
-            // These are conflicts, which have a 5xx only because of `conflict_status`.
-            RequestOutcome::Conflict
-            | RequestOutcome::UnknownBlocked
-            | RequestOutcome::NotStored
-            | RequestOutcome::CallerChanged => false,
-            RequestOutcome::Draining => false,
-            // Any client can get a 501, exceed its own limit, or stall its upload.
-            RequestOutcome::Invalid => self.status != Some(StatusCode::NOT_IMPLEMENTED),
-            RequestOutcome::RejectedOverload => {
-                self.cause != Some(cause::overloaded(Overload::NewKeys))
-            }
-            RequestOutcome::Passthrough => self.cause != Some(cause::UPLOAD_STALLED),
-            RequestOutcome::Executed
-            | RequestOutcome::Replayed
-            | RequestOutcome::Waited
-            | RequestOutcome::Mismatch
-            | RequestOutcome::Cancelled
-            | RequestOutcome::KeyMissing
-            | RequestOutcome::Bypassed
-            | RequestOutcome::Denied
-            | RequestOutcome::RejectedStore
-            | RequestOutcome::RejectedIdentity
-            | RequestOutcome::RejectedLimit
-            | RequestOutcome::Unreachable
-            | RequestOutcome::Abandoned => true,
-        }
-    }
-}
-
 /// The recent answers of one route.
 #[derive(Debug, Default)]
 pub(super) struct RecentAnswers(Mutex<Table>);
 
 #[derive(Debug, Default)]
 struct Table {
-    groups: BTreeMap<Answer, Group>,
-    successes: MinuteCounts,
-    failures: MinuteCounts,
+    groups: BTreeMap<Answer, Counter>,
+    successes: Counter,
+    failures: Counter,
     total_failures: u64,
-}
-
-impl Table {
-    /// Only the first of equal answers allocates.
-    fn add_to_group(&mut self, answer: Answer, now: WallMillis) {
-        let group = self.groups.entry(answer).or_insert_with(|| Group {
-            counts: MinuteCounts::default(),
-            last_at: now,
-        });
-        group.counts.add(now);
-        group.last_at = now;
-    }
-}
-
-#[derive(Debug)]
-struct Group {
-    counts: MinuteCounts,
-    last_at: WallMillis,
 }
 
 impl RecentAnswers {
     /// Counts a request that has ended.
-    pub(super) fn add(&self, answer: Answer, outcome: RequestOutcome, now: WallMillis) {
+    pub(super) fn add(&self, answer: Answer, now: WallMillis) {
         let mut table = self.0.lock();
-        table.add_to_group(answer, now);
+        table.groups.entry(answer).or_default().add(now);
 
         if answer.is_success() {
             table.successes.add(now);
-        } else if answer.is_failure(outcome) {
+        } else if answer.is_failure() {
             table.failures.add(now);
             table.total_failures += 1;
         }
@@ -172,7 +87,7 @@ impl RecentAnswers {
     /// Counts a request that has no caller. Anyone can send one, so it can neither raise nor hide
     /// `requests-failing`.
     pub(super) fn add_without_caller(&self, answer: Answer, now: WallMillis) {
-        self.0.lock().add_to_group(answer, now);
+        self.0.lock().groups.entry(answer).or_default().add(now);
     }
 
     /// Returns how many answers have ever counted towards `requests-failing`.
@@ -180,38 +95,43 @@ impl RecentAnswers {
         self.0.lock().total_failures
     }
 
-    /// Returns the answers of the last 15 minutes, with the largest group first.
-    pub(super) fn groups(&self, now: WallMillis) -> Vec<AnswerGroup> {
-        let mut groups = Vec::new();
-        for (answer, group) in &self.0.lock().groups {
-            let by_minute = group.counts.latest(now);
-            let count = by_minute.iter().sum();
-            if count == 0 {
-                continue;
-            }
+    pub(super) fn read(&self, now: WallMillis) -> Vec<(Answer, Tally)> {
+        Counter::read_all(&self.0.lock().groups, now)
+    }
 
-            groups.push(AnswerGroup {
-                status: answer.status.map(u16::from),
-                outcome: answer.outcome.map(str::to_owned),
-                problem: answer.problem.map(str::to_owned),
-                cause: answer.cause.map(str::to_owned),
-                client_closed: answer.client_closed,
-                repeat: answer.repeat,
-                count,
-                last_at: timestamp::rfc3339(group.last_at),
-                by_minute,
-            });
+    /// Returns the report's `recent`, with the largest group first.
+    pub(super) fn groups(&self, now: WallMillis) -> Vec<AnswerGroup> {
+        // Answers that differ only in their fault have equal access lines, so they are one group.
+        let mut merged: BTreeMap<_, Tally> = BTreeMap::new();
+        for (answer, tally) in self.read(now) {
+            let cause = answer.logged_cause().map(Cause::no_fault);
+            *merged.entry(Answer { cause, ..answer }).or_default() += tally;
         }
 
+        let mut groups = Vec::from_iter(merged.iter().map(|(answer, tally)| AnswerGroup {
+            status: answer.status.map(u16::from),
+            outcome: answer.logged_outcome().map(str::to_owned),
+            problem: answer.logged_problem().map(str::to_owned),
+            cause: answer.logged_cause().map(str::to_owned),
+            client_closed: answer.client_closed,
+            repeat: answer.repeat,
+            count: tally.count(),
+            last_at: timestamp::rfc3339(tally.last_at),
+            by_minute: tally.by_minute,
+        }));
         groups.sort_by_key(|group| Reverse(group.count));
         groups
     }
 
     /// Returns the problem `requests-failing`, if the route has it. Other answers than failures and
     /// successes are ignored, so that a flood of refused requests can neither raise nor hide it.
-    pub(super) fn failing(&self, now: WallMillis) -> Option<Finding> {
+    pub(super) fn failing(&self, now: WallMillis) -> Option<Notice> {
         let table = self.0.lock();
-        let total = |counts: &MinuteCounts| counts.latest::<FAILING_MINUTES>(now).iter().sum();
+        let total = |counter: &Counter| {
+            counter.read(now).by_minute[RECENT_MINUTES - FAILING_MINUTES..]
+                .iter()
+                .sum()
+        };
         let (failures, successes): (u64, u64) = (total(&table.failures), total(&table.successes));
 
         if failures < MIN_FAILURES || successes > failures * MAX_SUCCESSES_PER_FAILURE {
@@ -219,66 +139,26 @@ impl RecentAnswers {
         }
 
         let message = format!(
-            "in the last {FAILING_MINUTES} minutes, oncegate itself answered {} with a 5xx, and \
+            "in the last {FAILING_MINUTES} minutes, {} got a 5xx instead of the API's answer, and \
              {successes} got a 2xx or a form redirect",
             requests(failures)
         );
-        let remedy = "the recent answers name the cause \
+        let remedy = "the summary names the party and the cause \
                       (docs/troubleshooting.md#requests-are-failing)";
-        Some(Finding::new("requests-failing", message).remedy(remedy))
+        Some(Notice::new(Kind::RequestsFailing, message).remedy(remedy))
     }
-}
-
-/// A count for each of the last 15 minutes of the wall clock. Each slot knows its minute, so the
-/// counts expire without traffic, and a clock that is set back cannot keep them.
-#[derive(Debug, Default)]
-struct MinuteCounts([Slot; RECENT_MINUTES]);
-
-#[derive(Clone, Copy, Debug, Default)]
-struct Slot {
-    /// Minutes since 1970.
-    minute: u64,
-    count: u64,
-}
-
-impl MinuteCounts {
-    fn add(&mut self, now: WallMillis) {
-        let minute = minute_of(now);
-
-        let slot = &mut self.0[Self::index(minute)];
-        if slot.minute != minute {
-            *slot = Slot { minute, count: 0 };
-        }
-        slot.count += 1;
-    }
-
-    /// Returns the counts of `MINUTES` minutes, which end with the current one.
-    fn latest<const MINUTES: usize>(&self, now: WallMillis) -> [u64; MINUTES] {
-        array::from_fn(|position| {
-            let age = (MINUTES - 1 - position) as u64;
-            let minute = minute_of(now).wrapping_sub(age);
-
-            let slot = self.0[Self::index(minute)];
-            if slot.minute == minute { slot.count } else { 0 }
-        })
-    }
-
-    fn index(minute: u64) -> usize {
-        usize::try_from(minute % RECENT_MINUTES as u64).unwrap_or_default()
-    }
-}
-
-fn minute_of(time: WallMillis) -> u64 {
-    time.0 / 60_000
 }
 
 #[cfg(test)]
 mod tests {
+    use http::StatusCode;
+
     use super::*;
+    use crate::proxy::reply::{IdempotencyStatus, problem::ProblemType};
 
     const PAID: Answer = Answer {
         status: Some(StatusCode::CREATED),
-        outcome: Some("executed"),
+        outcome: Some(IdempotencyStatus::Executed),
         problem: None,
         cause: None,
         client_closed: false,
@@ -287,8 +167,8 @@ mod tests {
 
     const UNAVAILABLE: Answer = Answer {
         status: Some(StatusCode::SERVICE_UNAVAILABLE),
-        outcome: Some("not-executed"),
-        problem: Some("store-unavailable"),
+        outcome: Some(IdempotencyStatus::NotExecuted),
+        problem: Some(ProblemType::StoreUnavailable),
         ..PAID
     };
 
@@ -299,10 +179,10 @@ mod tests {
     fn with_answers(successes: u64, failures: u64, now: WallMillis) -> RecentAnswers {
         let recent = RecentAnswers::default();
         for _ in 0..successes {
-            recent.add(PAID, RequestOutcome::Executed, now);
+            recent.add(PAID, now);
         }
         for _ in 0..failures {
-            recent.add(UNAVAILABLE, RequestOutcome::RejectedStore, now);
+            recent.add(UNAVAILABLE, now);
         }
         recent
     }
@@ -310,7 +190,7 @@ mod tests {
     #[test]
     fn groups_cover_15_minutes_in_steps_of_a_minute() {
         let recent = with_answers(2, 1, at(100, 59));
-        recent.add(PAID, RequestOutcome::Executed, at(102, 0));
+        recent.add(PAID, at(102, 0));
         let counts =
             |now| -> Vec<_> { recent.groups(now).iter().map(|group| group.count).collect() };
 
@@ -323,7 +203,7 @@ mod tests {
         assert!(counts(at(117, 0)).is_empty());
 
         // This minute has the slot of the first answers.
-        recent.add(PAID, RequestOutcome::Executed, at(130, 0));
+        recent.add(PAID, at(130, 0));
         assert_eq!(counts(at(130, 0)), [1]);
     }
 
@@ -350,37 +230,5 @@ mod tests {
         assert!(recent.failing(at(104, 59)).is_some());
         assert_eq!(recent.failing(at(105, 0)), None);
         assert_eq!(recent.failing(at(0, 0)), None);
-    }
-
-    #[test]
-    fn answers_that_need_no_operator_are_no_failures() {
-        let new_keys = Some(cause::overloaded(Overload::NewKeys));
-        let executions = Some(cause::overloaded(Overload::Executions));
-        let timeout = Some(cause::RESPONSE_TIMEOUT);
-        let stalled = Some(cause::UPLOAD_STALLED);
-
-        for (status, outcome, cause, expected) in [
-            (503, RequestOutcome::Draining, None, false),
-            (503, RequestOutcome::RejectedOverload, new_keys, false),
-            (503, RequestOutcome::RejectedOverload, executions, true),
-            (504, RequestOutcome::Conflict, None, false),
-            (504, RequestOutcome::UnknownBlocked, None, false),
-            (504, RequestOutcome::NotStored, None, false),
-            (504, RequestOutcome::CallerChanged, None, false),
-            (504, RequestOutcome::Executed, timeout, true),
-            (504, RequestOutcome::Passthrough, timeout, true),
-            (504, RequestOutcome::Passthrough, stalled, false),
-            (501, RequestOutcome::Invalid, None, false),
-            (508, RequestOutcome::Invalid, None, true),
-            (401, RequestOutcome::Invalid, None, false),
-        ] {
-            let answer = Answer {
-                status: StatusCode::from_u16(status).ok(),
-                cause,
-                ..UNAVAILABLE
-            };
-
-            assert_eq!(answer.is_failure(outcome), expected, "{status} {outcome:?}");
-        }
     }
 }

@@ -45,7 +45,9 @@ pub(super) enum Trailers {
 }
 
 /// The value of the `Idempotency-Status` response header.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr, strum::VariantNames)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr, strum::VariantNames,
+)]
 #[strum(serialize_all = "kebab-case")]
 pub enum IdempotencyStatus {
     /// The operation was executed, by this request or an earlier one, and its outcome is stored.

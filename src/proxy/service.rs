@@ -38,7 +38,7 @@ use super::{
     },
     shadow::{self, AdmittedKey},
 };
-use crate::{runtime::shutdown::Phase, telemetry::metrics::RequestOutcome};
+use crate::{fault::Cause, runtime::shutdown::Phase, telemetry::metrics::RequestOutcome};
 
 pub(crate) enum Prepared<U> {
     Valid(Box<ValidRequest<U>>),
@@ -132,7 +132,7 @@ pub(crate) async fn respond(
     };
 
     if context.inbound.validated.is_final_recipient {
-        access.cause = Some("`Max-Forwards` is 0");
+        access.cause = Some(Cause::no_fault("`Max-Forwards` is 0"));
         let reply = final_recipient_reply();
         return finish_unrouted(reply, &context.config, &context.inbound.parts, access);
     }

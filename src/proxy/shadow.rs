@@ -45,7 +45,10 @@ use super::{
     reply::problem::cause,
     request::{self, InboundHead, RequestContext, key_forwarding},
 };
-use crate::upstream::{Destination, LastAddress};
+use crate::{
+    fault::Fault,
+    upstream::{Destination, LastAddress},
+};
 
 /// The maximum number of concurrent observations. Further requests are forwarded without one.
 const MAX_OBSERVED_REQUESTS: usize = 1024;
@@ -175,21 +178,22 @@ async fn start_observer(
         &route,
         Intent::Execute,
     ) {
-        let reason = "the rest of the store is reserved for enforcing routes";
-        observations.record_not_observed(&route, reason);
+        let cause =
+            Fault::StoreFilling.because("the rest of the store is reserved for enforcing routes");
+        observations.record_not_observed(&route, cause);
         return upload.boxed_unsync();
     }
 
     let Ok(permit) = Arc::clone(&proxy.shadow.permits).try_acquire_owned() else {
-        let reason = "too many concurrent shadow observations";
-        observations.record_not_observed(&route, reason);
+        let cause = Fault::ApiSlow.because("too many concurrent shadow observations");
+        observations.record_not_observed(&route, cause);
         return upload.boxed_unsync();
     };
 
     let identifying = PendingIdentity::from_head(context, &route, key);
     let Ok(identity) = timeout(MAX_LOOKUP_DELAY, identifying).await else {
-        let reason = "the forward-auth lookup took more than a second";
-        observations.record_not_observed(&route, reason);
+        let cause = Fault::ApiSlow.because("the forward-auth lookup took more than a second");
+        observations.record_not_observed(&route, cause);
         return upload.boxed_unsync();
     };
 

@@ -54,15 +54,6 @@ pub(crate) fn are_exhausted() -> bool {
     time_since_exhaustion().is_some_and(|elapsed| elapsed < SHORTAGE_DURATION)
 }
 
-/// Returns the `cause` of a missing connection: [`EXHAUSTED`] if that applies, or else `otherwise`.
-pub(crate) fn exhausted_or(otherwise: &'static str) -> &'static str {
-    if are_exhausted() {
-        EXHAUSTED
-    } else {
-        otherwise
-    }
-}
-
 /// Returns the current limit of the process, or `None` if it has none.
 pub(crate) fn limit() -> Option<u64> {
     getrlimit(Resource::Nofile).current

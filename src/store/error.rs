@@ -5,7 +5,11 @@ use std::path::PathBuf;
 use oncegate_core::idempotency::{protocol::decide::StoreFailure, record::codec::DecodeError};
 
 use super::checks::suspension::SuspendReason;
-use crate::{BoxError, runtime::descriptors, telemetry::metrics::StoreErrorKind};
+use crate::{
+    BoxError,
+    fault::{Cause, Fault},
+    telemetry::metrics::StoreErrorKind,
+};
 
 /// A failed store operation. Only `Indeterminate` and `UnsafeClaim` can have changed a record.
 #[derive(Debug, thiserror::Error)]
@@ -86,36 +90,45 @@ impl StoreError {
         Self::Indeterminate(NoReply(message.into()).into())
     }
 
-    /// Returns the `cause` for the access log. The report counts answers by it, so it is one of a
-    /// fixed set of phrases.
-    pub(crate) fn logged_cause(&self) -> &'static str {
+    pub(crate) fn logged_cause(&self) -> Cause {
         match self {
             Self::Unreachable(_) => Self::unreachable_cause(),
-            Self::Refused(refusal) => refusal.cause.as_str(),
-            Self::Frozen(_) => "the embedded store has failed, and needs a restart",
-            Self::Suspended(reason) | Self::UnsafeClaim(reason) => reason.logged_cause(),
-            Self::Busy(reason @ BusyReason::NoConnection) => {
-                descriptors::exhausted_or(reason.as_str())
+            Self::Refused(refusal) => refusal.cause.logged_cause(),
+            Self::Frozen(_) => {
+                Fault::StoreError.because("the embedded store has failed, and needs a restart")
             }
-            Self::Busy(reason @ (BusyReason::Overloaded | BusyReason::Locked)) => reason.as_str(),
-            Self::Indeterminate(source) if source.is::<NoReply>() => "the store did not reply",
+            Self::Suspended(reason) | Self::UnsafeClaim(reason) => reason.logged_cause(),
+            Self::Busy(reason @ BusyReason::NoConnection) => Fault::StoreError
+                .because(reason.as_str())
+                .unless_out_of_descriptors(),
+            Self::Busy(reason @ (BusyReason::Overloaded | BusyReason::Locked)) => {
+                Fault::StoreSlow.because(reason.as_str())
+            }
+            Self::Indeterminate(source) if source.is::<NoReply>() => {
+                Fault::StoreSlow.because("the store did not reply")
+            }
             // `for_existing_record` wraps the error that has the cause.
             Self::Indeterminate(source) => source.downcast_ref().map_or(
-                "the store did not confirm the operation",
+                Fault::StoreError.because("the store did not confirm the operation"),
                 Self::logged_cause,
             ),
-            Self::NotLoaded(LoadError::MemoryLimit) => "`limits.body_memory` is reached",
-            Self::NotLoaded(LoadError::Disappeared) => "the record disappeared",
-            Self::Corrupt(error) if error.is_key_mismatch() => {
-                "the record was not written with this instance's `store.encryption_key`"
+            Self::NotLoaded(LoadError::MemoryLimit) => {
+                Fault::OutOfMemory.because("`limits.body_memory` is reached")
             }
-            Self::Corrupt(_) => "the record is unreadable",
+            Self::NotLoaded(LoadError::Disappeared) => {
+                Fault::StoreError.because("the record disappeared")
+            }
+            Self::Corrupt(error) if error.is_key_mismatch() => Fault::WrongEncryptionKey
+                .because("the record was not written with this instance's `store.encryption_key`"),
+            Self::Corrupt(_) => Fault::StoreError.because("the record is unreadable"),
         }
     }
 
     /// Returns the [`logged_cause`](Self::logged_cause) of [`Self::Unreachable`].
-    pub(crate) fn unreachable_cause() -> &'static str {
-        descriptors::exhausted_or("the store is unreachable")
+    pub(crate) fn unreachable_cause() -> Cause {
+        Fault::StoreUnreachable
+            .because("the store is unreachable")
+            .unless_out_of_descriptors()
     }
 
     /// Returns the error's category, which determines how the proxy handles a request whose key
@@ -258,19 +271,19 @@ pub(super) enum RefusalCause {
 }
 
 impl RefusalCause {
-    fn as_str(self) -> &'static str {
-        match self {
+    fn logged_cause(self) -> Cause {
+        Fault::StoreError.because(match self {
             Self::Login => "the login to the store failed",
             Self::Permission => "the store's user lacks a permission",
             Self::TooManyConnections => "the store has too many connections",
             Self::NotReady => "the store is not ready",
             Self::Unusable => "the store failed a check of its settings or schema",
-            Self::Full => SuspendReason::Full.logged_cause(),
+            Self::Full => return SuspendReason::Full.logged_cause(),
             Self::DiskFailure => "the store cannot write to its disk",
             Self::ReadOnly => "the store is read-only",
             Self::MissingReplicas => "the store has too few replicas",
             Self::Other => "the store refused the operation",
-        }
+        })
     }
 }
 
@@ -328,6 +341,6 @@ mod tests {
         let error = refused.for_existing_record();
 
         assert_eq!(error.failure(), StoreFailure::Indeterminate);
-        assert_eq!(error.logged_cause(), "the store is read-only");
+        assert_eq!(error.logged_cause().phrase, "the store is read-only");
     }
 }

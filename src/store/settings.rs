@@ -112,6 +112,16 @@ impl Location {
         self.into()
     }
 
+    /// Returns what the report calls the store.
+    pub(crate) fn name(&self) -> &'static str {
+        match self {
+            Self::Memory => "Memory store",
+            Self::File(_) => "Embedded store",
+            Self::Postgres(_) => "PostgreSQL",
+            Self::Redis(_) | Self::Sentinel(_) | Self::Cluster(_) => "Redis",
+        }
+    }
+
     /// Returns the address for the log, without credentials.
     pub fn address(&self) -> String {
         match self {

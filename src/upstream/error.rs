@@ -5,7 +5,11 @@ use std::{error::Error, io, iter};
 use http::Request;
 
 use super::RequestBody;
-use crate::{BoxError, runtime::descriptors};
+use crate::{
+    BoxError,
+    fault::{Cause, Fault},
+    runtime::descriptors,
+};
 
 /// How much of a failed request the upstream may have received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,12 +72,18 @@ pub enum ConnectError {
 }
 
 impl SendError {
-    /// Returns the `cause` for the access log.
-    pub(crate) fn logged_cause(&self) -> &'static str {
+    pub(crate) fn logged_cause(&self) -> Cause {
         let outermost: &(dyn Error + 'static) = &*self.source;
-        iter::successors(Some(outermost), |&error| error.source())
+        let phrase = iter::successors(Some(outermost), |&error| error.source())
             .find_map(known_cause)
-            .unwrap_or(self.state.description())
+            .unwrap_or(self.state.description());
+
+        match self.state {
+            SendState::NeverWritten | SendState::Refused => Fault::ApiUnreachable.because(phrase),
+            SendState::HeadIncomplete | SendState::ResponseLost => {
+                Fault::ResponseLost.because(phrase)
+            }
+        }
     }
 }
 
@@ -119,22 +129,24 @@ impl ConnectError {
         }
     }
 
-    /// Returns the `cause` for the access log.
-    pub(crate) fn logged_cause(&self) -> &'static str {
-        match self {
-            Self::NoDescriptor(_) => descriptors::EXHAUSTED,
-            Self::Resolve(_) => descriptors::exhausted_or("the DNS lookup failed"),
+    pub(crate) fn logged_cause(&self) -> Cause {
+        if self.is_local() {
+            return Cause::OUT_OF_DESCRIPTORS;
+        }
+
+        Fault::ApiUnreachable.because(match self {
+            Self::Resolve(_) => "the DNS lookup failed",
             Self::Unlisted => "DNS no longer lists the address",
             Self::Connect(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
                 "the connection was refused"
             }
-            Self::Connect(_) => "connecting failed",
+            Self::Connect(_) | Self::NoDescriptor(_) => "connecting failed",
             Self::ConnectTimeout => "no connection within `connect_timeout`",
-            Self::Down => descriptors::exhausted_or("no address is up"),
+            Self::Down => "no address is up",
             Self::Handshake(_) => "the HTTP handshake failed",
             Self::Tls(_) => "the TLS handshake failed",
             Self::NotHttp2 => "the upstream does not support HTTP/2",
-        }
+        })
     }
 }
 

@@ -35,8 +35,11 @@ use super::message::{FieldSource, JsonPointer, ParseSourceError};
     strum::EnumString,
     strum::VariantNames,
     strum::IntoStaticStr,
+    serde::Serialize,
+    serde::Deserialize,
 )]
 #[strum(serialize_all = "kebab-case")]
+#[serde(rename_all = "kebab-case")]
 pub enum Mode {
     /// Deduplicate requests by key.
     Enforce,

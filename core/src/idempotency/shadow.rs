@@ -1,4 +1,4 @@
-//! Decisions and statistics for shadow mode.
+//! Decisions for shadow mode.
 //!
 //! A shadow route forwards every request, and records the decision that enforce mode would have
 //! made. To recognize duplicates, it writes *shadow records*, which hold only the status of a
@@ -7,7 +7,6 @@
 //!
 //! `proxy::shadow` observes the requests, and the admin API and `oncegate report` show the totals.
 
-mod stats;
 mod unmatched_paths;
 
 use std::time::Duration;
@@ -15,7 +14,7 @@ use std::time::Duration;
 use http::{HeaderMap, StatusCode};
 use sha2::{Digest as _, Sha256};
 
-pub use self::{stats::ShadowStats, unmatched_paths::UnmatchedPaths};
+pub use self::unmatched_paths::UnmatchedPaths;
 use super::{
     RequestHead,
     identity::{
@@ -46,8 +45,8 @@ pub enum ShadowDecision {
     },
     /// Make the request wait, or reject it as in progress, because the first is still executing.
     Block,
-    /// Reject the request, with this [`Rejection::label`].
-    Reject(&'static str),
+    /// Reject the request.
+    Reject(Rejection),
 }
 
 impl ShadowDecision {
@@ -64,10 +63,12 @@ impl ShadowDecision {
             Decision::Reject(Rejection::ResponseNotStored { original_status }) => Self::Replay {
                 first_status: *original_status,
             },
-            Decision::Reject(rejection) => Self::Reject(rejection.label()),
+            Decision::Reject(rejection) => Self::Reject(rejection.clone()),
             // Enforce mode takes these steps if the first request's outcome is unknown. Shadow mode
             // sends no probe, so it predicts the rejection for an outcome that stays unknown.
-            Decision::MarkUnknown | Decision::Probe(_) => Self::Reject(OUTCOME_UNKNOWN),
+            Decision::MarkUnknown | Decision::Probe(_) => {
+                Self::Reject(Rejection::OutcomeUnknown { since: None })
+            }
         }
     }
 
@@ -80,29 +81,46 @@ impl ShadowDecision {
     /// string if the request would not have been rejected.
     pub fn reason(&self) -> &'static str {
         match self {
-            Self::Reject(reason) => reason,
+            Self::Reject(rejection) => rejection.label(),
             Self::Execute | Self::Replay { .. } | Self::Block => "",
         }
     }
 
-    /// Returns the outcome of the first request, for the log line and [`ShadowStats::add`]: a
-    /// status such as `201`, or `running`, or `unknown`.
-    ///
-    /// The string is empty for every other decision: an execution, or a rejection such as that of a
-    /// reused key. The statistics count a request as a duplicate only if the text is not empty.
-    pub fn first_outcome(&self) -> &str {
+    /// Returns the outcome of the first request if this one is a duplicate, which means that
+    /// enforce mode would have stopped it because of that outcome.
+    pub fn first_outcome(&self) -> Option<FirstOutcome> {
         match self {
-            Self::Replay {
-                first_status: Some(status),
-            } => status.as_str(),
-            Self::Replay { first_status: None } | Self::Reject(OUTCOME_UNKNOWN) => "unknown",
-            Self::Block => "running",
-            Self::Execute | Self::Reject(_) => "",
+            Self::Replay { first_status } => {
+                Some(first_status.map_or(FirstOutcome::Unknown, FirstOutcome::Completed))
+            }
+            Self::Reject(Rejection::OutcomeUnknown { .. }) => Some(FirstOutcome::Unknown),
+            Self::Block => Some(FirstOutcome::Running),
+            Self::Execute | Self::Reject(_) => None,
         }
     }
 }
 
-const OUTCOME_UNKNOWN: &str = "outcome-unknown";
+/// What had become of the first request when its duplicate arrived.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum FirstOutcome {
+    /// It had got a response with this status.
+    Completed(StatusCode),
+    /// It was still executing.
+    Running,
+    /// It may or may not have executed.
+    Unknown,
+}
+
+impl FirstOutcome {
+    /// Returns the name used in the log and the report, such as `201` or `running`.
+    pub fn as_str(&self) -> &str {
+        match self {
+            Self::Completed(status) => status.as_str(),
+            Self::Running => "running",
+            Self::Unknown => "unknown",
+        }
+    }
+}
 
 /// The log target for shadow decisions. It names the binary and not this crate, so that log filters
 /// match it.
@@ -260,14 +278,14 @@ mod tests {
         assert_eq!(decision, ShadowDecision::Replay { first_status });
         assert_eq!(decision.label(), "would_replay");
         assert_eq!(decision.reason(), "");
-        assert_eq!(decision.first_outcome(), "201");
+        assert_eq!(decision.first_outcome().unwrap().as_str(), "201");
     }
 
     #[test]
     fn live_claim_would_block_and_unknown_would_reject() {
         let live = decision_for(State::Claimed, Duration::ZERO);
         assert_eq!(live.label(), "would_block");
-        assert_eq!(live.first_outcome(), "running");
+        assert_eq!(live.first_outcome().unwrap().as_str(), "running");
 
         let response_lost = State::Unknown {
             reason: UnknownReason::ResponseLost,
@@ -279,7 +297,7 @@ mod tests {
         for decision in [expired, unknown] {
             assert_eq!(decision.label(), "would_reject");
             assert_eq!(decision.reason(), "outcome-unknown");
-            assert_eq!(decision.first_outcome(), "unknown");
+            assert_eq!(decision.first_outcome().unwrap().as_str(), "unknown");
         }
     }
 

@@ -130,6 +130,13 @@ impl Route {
         self.policy.mode == Mode::Enforce && !self.policy.methods.is_empty()
     }
 
+    /// Returns whether this gets the requests that have no route of their own: it is `[defaults]`,
+    /// or a `/{*rest}` that is off.
+    pub fn is_fallback(&self) -> bool {
+        let is_off_catch_all = self.policy.mode == Mode::Off && self.matcher.path.is_any();
+        is_off_catch_all || self.template().is_none()
+    }
+
     /// Reads every field that the route uses, in one pass over `body`.
     pub fn read_fields<'a>(&'a self, head: &RequestHead<'a>, body: &'a [u8]) -> Fields<'a> {
         Fields::read(&Message::request(head, body), self.fields(body))

@@ -21,6 +21,11 @@ export function withCode(text) {
   return text.split("`").map((part, index) => (index % 2 ? element("code", {}, part) : part));
 }
 
+export const capitalized = (text) => text.replace(/^(?!oncegate)./, (letter) => letter.toUpperCase());
+
+/** Returns the nodes of a phrase from the report, as a sentence. */
+export const sentence = (text) => withCode(`${capitalized(text)}.`);
+
 const escapeCharacter = (character) => `\\u{${character.codePointAt(0).toString(16)}}`;
 
 /**

@@ -16,31 +16,28 @@ const LEGEND = {
   "server-error": "Server error",
 };
 
-/** Returns the headline's nodes. Its period comes first, and is less prominent than its fact. */
-export function headline(summary) {
-  const [period, fact] = summary.headline.split(/(?<=: )/);
-  return [element("span", { class: "muted" }, period), fact];
-}
-
-/** Returns the nodes that say what requests with a key have got on all routes. */
-export function recentAnswers({ summary, now }) {
-  if (!summary.chart.length) return [];
+/** Returns the nodes that say what requests with a key have got on all routes. `now` is in Unix milliseconds. */
+export function recentAnswers(summary, now) {
+  const period = element("span", { class: "muted" }, `${summary.period}: `);
+  const headline = element("h2", { id: "headline" }, period, `${summary.headline}.`);
+  if (!summary.chart.length) return [headline];
 
   return [
-    element("div", { class: "traffic" }, repeats(summary.repeats), chart(summary.chart, Date.parse(now))),
+    headline,
+    element("div", { class: "traffic" }, repeats(summary.repeats), chart(summary.chart, now)),
     ...answerList("Other answers", summary.others),
     ...answerList("Not protected", summary.unprotected),
     ...summary.predictions.map(({ route, text }) => element("p", {}, `Enforcing ${routeLabel(route)} ${text}`)),
   ];
 }
 
-function repeats({ count, text }) {
+function repeats({ count, parts }) {
   return element(
     "div",
     { id: "repeats", class: "repeat" },
     element("strong", {}, count.toLocaleString()),
     element("h3", {}, `repeated ${count === 1 ? "request" : "requests"} kept from the API`),
-    ...text.split(", ").map((part) => element("p", { class: "muted" }, part)),
+    ...parts.map((part) => element("p", { class: "muted" }, part)),
   );
 }
 
@@ -51,14 +48,14 @@ function answerList(title, rows) {
   const items = rows.map((row) =>
     element(
       "li",
-      { class: row.class },
+      { class: row.class, "data-key": `${row.route} ${row.text}` },
       element("strong", {}, row.count.toLocaleString()),
       element("span", {}, routeLabel(row.route)),
       element("span", {}, ...withCode(row.text)),
       element("span", { class: "muted" }, `last ${row.age} ago`),
     ),
   );
-  return [element("h3", {}, title), element("ul", { class: "answers" }, ...items)];
+  return [element("h3", {}, title), element("ul", { class: "answers", "data-key": title }, ...items)];
 }
 
 /** Draws one stacked bar per minute. */

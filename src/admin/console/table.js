@@ -60,7 +60,7 @@ function newRow(record) {
     {},
     element("td", {}, checkbox ?? ""),
     element("td", {}, ...referenceLines(record)),
-    element("td", {}, routeLabel(record.route ?? "")),
+    element("td", { class: "route" }, routeLabel(record.route ?? "")),
     element("td", {}, stateBadge(record)),
     element("td", {}, record.upstream_status ?? element("span", { class: "muted" }, "None")),
     element("td", {}, record.since ? absoluteTime(record.since) : ""),

@@ -19,9 +19,8 @@ use oncegate_core::{
     routes::{Route, RouteTable},
 };
 
-use crate::store::Store;
+use crate::store::{Store, checks::usage::FILLING_RATIO};
 
-const OMIT_ERRORS_RATIO: f64 = 0.6;
 const REJECT_LOW_PRIORITY_RATIO: f64 = 0.7;
 /// From this fraction, large responses to low-priority requests are stored as their status only.
 /// Rejecting new keys is not enough, because thousands of such requests may be running already.
@@ -79,7 +78,7 @@ pub(in crate::proxy) fn omit_response(
         .status
         .is_some_and(|status| status >= StatusCode::BAD_REQUEST);
     let omit_from_ratio = if is_error {
-        OMIT_ERRORS_RATIO
+        FILLING_RATIO
     } else if has_low_priority(routes, route) {
         OMIT_LOW_PRIORITY_RATIO
     } else {

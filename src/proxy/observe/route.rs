@@ -8,22 +8,29 @@ use std::{
 use http::{HeaderMap, Method, StatusCode};
 use oncegate_core::{
     idempotency::{
-        RecordId, RequestDetails, RouteName,
+        RecordId, RequestDetails, RouteName, WallMillis,
         effect::Effect,
         policy::Mode,
         record::details::References,
-        shadow::{LOG_TARGET, NOT_OBSERVED, ShadowDecision, ShadowStats},
+        shadow::{FirstOutcome, LOG_TARGET, NOT_OBSERVED, ShadowDecision},
     },
     routes::Route,
 };
 use parking_lot::Mutex;
 
+use super::shadow::{ShadowStats, by_name};
 use crate::{
-    proxy::request::is_key_like,
-    report::{Finding, Requests, RouteReport, requests},
+    fault::Cause,
+    proxy::{
+        recent::{Counter, Tally},
+        reply::problem::ProblemType,
+        request::is_key_like,
+    },
+    report::{AnswerClass, Count, Kind, Notice, Prediction, Requests, RouteReport, requests},
     telemetry::{
         LogLimiter,
         metrics::{RouteEvent, RouteMetrics, Sample},
+        timestamp,
     },
 };
 
@@ -43,13 +50,13 @@ pub(crate) struct RouteObservations {
 
 #[derive(Debug, Default)]
 struct State {
-    /// Counts by problem type.
-    rejected: BTreeMap<&'static str, u64>,
+    rejected: BTreeMap<ProblemType, u64>,
     key_like_headers: LatestNames,
     unprotected_methods: LatestNames,
     references: FieldCounts,
     stamps: FieldCounts,
     shadow: ShadowStats,
+    evaluations: BTreeMap<Result<(), Cause>, Counter>,
 }
 
 impl RouteObservations {
@@ -69,7 +76,7 @@ impl RouteObservations {
         self.state.lock().unprotected_methods.add(method.as_str());
     }
 
-    pub(crate) fn record_rejection(&self, problem_type: &'static str) {
+    pub(crate) fn record_rejection(&self, problem_type: ProblemType) {
         *self.state.lock().rejected.entry(problem_type).or_default() += 1;
     }
 
@@ -110,11 +117,19 @@ impl RouteObservations {
         prediction: &ShadowDecision,
         status: Option<StatusCode>,
     ) {
-        self.state.lock().shadow.add(prediction, status);
+        self.state
+            .lock()
+            .shadow
+            .add(&route.policy, prediction, status);
+        // A request that is rejected before its claim has tested neither the lookup nor the store.
+        if record_id.is_some() {
+            self.record_evaluation(Ok(()));
+        }
 
         tracing::info!(
             target: LOG_TARGET, route = %route.name, verdict = prediction.label(),
-            reason = prediction.reason(), first = prediction.first_outcome(),
+            reason = prediction.reason(),
+            first = prediction.first_outcome().as_ref().map_or("", FirstOutcome::as_str),
             status = status.map(|status| status.as_u16()),
             record_id = record_id.map(tracing::field::display), "shadow"
         );
@@ -126,12 +141,31 @@ impl RouteObservations {
     }
 
     /// Counts and logs a request that shadow mode could not evaluate.
-    pub(crate) fn record_not_observed(&self, route: &Route, reason: &str) {
+    pub(crate) fn record_not_observed(&self, route: &Route, cause: Cause) {
         self.state.lock().shadow.not_observed += 1;
+        self.record_evaluation(Err(cause));
 
+        let reason = cause.phrase;
         tracing::info!(
             target: LOG_TARGET, route = %route.name, verdict = NOT_OBSERVED, reason, "shadow"
         );
+    }
+
+    fn record_evaluation(&self, result: Result<(), Cause>) {
+        let evaluations = &mut self.state.lock().evaluations;
+        evaluations.entry(result).or_default().add(timestamp::now());
+    }
+
+    /// Returns the recent requests that shadow mode has evaluated, or has skipped for some cause.
+    pub(crate) fn evaluations(&self, now: WallMillis) -> Vec<(Result<(), Cause>, Tally)> {
+        Counter::read_all(&self.state.lock().evaluations, now)
+    }
+
+    pub(crate) fn prediction(&self, route: &Route) -> Option<Prediction> {
+        Some(Prediction {
+            route: route.name.to_string(),
+            text: self.state.lock().shadow.prediction()?,
+        })
     }
 
     pub(super) fn shadow_samples(&self, route: &RouteName) -> [Sample; 5] {
@@ -152,7 +186,7 @@ impl RouteObservations {
         })
     }
 
-    /// Adds the route's counts to `report`, with the findings that follow from them.
+    /// Adds the route's counts to `report`, with the notices that follow from them.
     pub(crate) fn add_to(&self, report: &mut RouteReport, route: &Route, metrics: &RouteMetrics) {
         let without_key = self.without_key.load(Relaxed);
         let state = self.state.lock();
@@ -163,35 +197,61 @@ impl RouteObservations {
         match route.policy.mode {
             Mode::Enforce => {
                 let totals = metrics.totals();
-                let rejected = state.rejected.iter();
-                report.requests = Some(Requests {
+                let requests = Requests {
                     executed: totals.executed,
                     server_errors: totals.server_errors,
                     replayed: totals.replayed,
                     released: totals.released,
                     unknown: totals.unknown,
                     cancelled: totals.cancelled,
-                    rejected: rejected
-                        .map(|(&name, &count)| (name.to_owned(), count))
-                        .collect(),
+                    rejected: by_name(&state.rejected),
                     without_key,
-                });
+                };
+                report.card.counts = state.card_counts(&requests);
+                report.requests = Some(requests);
             }
             Mode::Shadow => {
-                report.shadow = Some(ShadowStats {
-                    without_key,
-                    ..state.shadow.clone()
-                });
+                report.card = state.shadow.card(without_key);
+                report.shadow = Some(state.shadow.counts(without_key));
             }
             Mode::Off => {}
         }
 
-        state.add_findings(report, route, metrics);
+        state.add_notices(report, route, metrics);
     }
 }
 
 impl State {
-    fn add_findings(&self, report: &mut RouteReport, route: &Route, metrics: &RouteMetrics) {
+    fn card_counts(&self, requests: &Requests) -> Vec<Count> {
+        let totals = [
+            (requests.executed, "executed", AnswerClass::Executed),
+            (
+                requests.server_errors,
+                "with a stored server error",
+                AnswerClass::ServerError,
+            ),
+            (requests.replayed, "replayed", AnswerClass::Repeat),
+            (requests.released, "released", AnswerClass::Other),
+            (requests.unknown, "unknown", AnswerClass::Unknown),
+            (requests.cancelled, "cancelled", AnswerClass::Other),
+            (
+                requests.without_key,
+                "without a key",
+                AnswerClass::Unprotected,
+            ),
+        ];
+        let totals = totals.map(|(count, label, class)| Count::new(count, label, class, None));
+
+        let mut rejected = Vec::from_iter(&self.rejected);
+        rejected.sort_by_key(|&(problem, _)| <&str>::from(problem));
+        let rejections = rejected.into_iter().map(|(problem, &count)| {
+            let label = format!("rejected with {problem}");
+            Count::new(count, &label, problem.class(), None)
+        });
+        totals.into_iter().chain(rejections).flatten().collect()
+    }
+
+    fn add_notices(&self, report: &mut RouteReport, route: &Route, metrics: &RouteMetrics) {
         if self.shadow.accepted_repeats > 0 {
             let message = format!(
                 "{} repeated an earlier one and reached the API",
@@ -206,7 +266,7 @@ impl State {
             };
             report
                 .problems
-                .push(Finding::new("shadow-duplicates", message).remedy(remedy));
+                .push(Notice::new(Kind::ShadowDuplicates, message).remedy(remedy));
         }
 
         let suspected = metrics.count(RouteEvent::SuspectedDuplicate);
@@ -215,7 +275,7 @@ impl State {
                 "{} may have executed again with the same key, under another credential",
                 requests(suspected)
             );
-            let note = Finding::new("suspected-duplicates", message).remedy(DUPLICATE_REMEDY);
+            let note = Notice::new(Kind::SuspectedDuplicates, message).remedy(DUPLICATE_REMEDY);
             report.notes.push(note);
         }
 
@@ -229,7 +289,7 @@ impl State {
                  reject them";
             report
                 .notes
-                .push(Finding::new("undecided-requests", message).remedy(remedy));
+                .push(Notice::new(Kind::UndecidedRequests, message).remedy(remedy));
         }
 
         if !self.unprotected_methods.0.is_empty() {
@@ -240,14 +300,16 @@ impl State {
             let remedy = "if those need protection, add the method to `methods`";
             report
                 .notes
-                .push(Finding::new("unprotected-method", message).remedy(remedy));
+                .push(Notice::new(Kind::UnprotectedMethod, message).remedy(remedy));
         }
 
         for field in &route.own_fields.references {
-            self.references.add_finding(report, "reference", field);
+            self.references
+                .add_notice(report, Kind::ReferenceMissing, "reference", field);
         }
         if let Some(field) = &route.own_fields.stamp {
-            self.stamps.add_finding(report, "stamp", field);
+            self.stamps
+                .add_notice(report, Kind::StampMissing, "stamp", field);
         }
     }
 }
@@ -306,7 +368,7 @@ impl FieldCounts {
     }
 
     /// `setting` is `reference` or `stamp`.
-    fn add_finding(&self, report: &mut RouteReport, setting: &str, field: &str) {
+    fn add_notice(&self, report: &mut RouteReport, kind: Kind, setting: &str, field: &str) {
         let Some(count) = self.0.get(field).filter(|count| !count.was_present) else {
             return;
         };
@@ -314,14 +376,14 @@ impl FieldCounts {
         let total = count.succeeded + count.doubtful;
         let message =
             format!("none of {total} successful requests could supply the {setting} `{field}`");
-        let finding = Finding::new(&format!("{setting}-missing"), message)
+        let notice = Notice::new(kind, message)
             .remedy("correct the setting, and try it on a real request with `oncegate explain`");
 
         // A stranger can get doubtful responses, and must not be able to fail the health check.
         if count.succeeded >= Self::THRESHOLD {
-            report.problems.push(finding);
+            report.problems.push(notice);
         } else if total >= Self::THRESHOLD {
-            report.notes.push(finding);
+            report.notes.push(notice);
         }
     }
 }

@@ -10,6 +10,7 @@ use http_body::Body as _;
 use super::upload_progress::UploadProgress;
 use crate::{
     BoxError,
+    fault::Cause,
     proxy::body,
     telemetry::{log::with_sources, metrics::UpstreamPhase},
     upstream::{
@@ -34,7 +35,7 @@ pub(in crate::proxy) fn failure_phase(state: SendState) -> UpstreamPhase {
 pub(in crate::proxy) struct ForwardError {
     state: SendState,
     pub(super) phase: UpstreamPhase,
-    pub(super) cause: &'static str,
+    pub(super) cause: Cause,
     source: BoxError,
 }
 

@@ -16,6 +16,7 @@ use url::Url;
 
 use crate::{
     BoxError,
+    fault::Fault,
     proxy::{
         body::{self, Reservation, ResponseBuffer},
         error::LoggedOut,
@@ -44,6 +45,11 @@ pub(super) enum AuthError {
     /// The request can be repeated after a wait. This occurs only with `upstream.health_uri`.
     #[error("the upstream is down")]
     UpstreamDown,
+    #[error("unexpected status {}", .0.as_u16())]
+    Status(StatusCode),
+    /// No connection accepted the request.
+    #[error("{0}")]
+    NotSent(BoxError),
     #[error("{0}")]
     Failed(BoxError),
 }
@@ -86,7 +92,7 @@ impl AuthResponse {
         }
 
         LoggedOut {
-            cause,
+            cause: Fault::CallerUnknown.because(cause),
             cors_headers: cors::response_headers(&self.head.headers),
         }
     }
@@ -237,6 +243,9 @@ async fn call_upstream(
             let is_refused = destination.is_restricted() && error.is_unprocessed();
             if is_refused || upstream.is_down_for(destination) {
                 return Err(AuthError::UpstreamDown);
+            }
+            if error.is_unprocessed() {
+                return Err(AuthError::NotSent(error.into()));
             }
             return Err(AuthError::failed(error));
         }

@@ -44,6 +44,7 @@ use super::{
 };
 use crate::{
     failpoint::{self, Point},
+    fault::Fault,
     proxy::{
         ConfigSnapshot, Proxy,
         access_log::{AccessLog, CallLog, Timings},
@@ -125,7 +126,7 @@ pub(super) async fn execute(
     let Ok(ClientAnswer { result, timings }) = receiver.await else {
         return Err(ProxyError::NoResponse(NoAnswer {
             reason: UnknownReason::InternalError,
-            cause: "the execution's task panicked",
+            cause: Fault::Interrupted.because("the execution's task panicked"),
         }));
     };
     access.timings.upstream += timings.upstream;

@@ -59,10 +59,6 @@ pub(super) async fn look_up(
     settings: &ForwardAuth,
 ) -> Result<Lookup, Rejection> {
     let unavailable = |failure: IdentityFailure, error: AuthError| {
-        if let AuthError::UpstreamDown = error {
-            return Rejection::UpstreamUnreachable;
-        }
-
         tracing::warn!(
             route = %route.name, upstream = context.last_address.get().as_deref(),
             endpoint = %settings.request, %error,
@@ -70,7 +66,16 @@ pub(super) async fn look_up(
         );
         Rejection::IdentityUnavailable(failure)
     };
-    let no_response = |error| unavailable(IdentityFailure::NoResponse, error);
+    let no_response = |error| match error {
+        AuthError::UpstreamDown => Rejection::UpstreamUnreachable,
+        AuthError::NotSent(_) => unavailable(IdentityFailure::Unreachable, error),
+        AuthError::Overloaded | AuthError::TimedOut | AuthError::Draining => {
+            unavailable(IdentityFailure::TimedOut, error)
+        }
+        AuthError::Status(_) | AuthError::Failed(_) => {
+            unavailable(IdentityFailure::NoResponse, error)
+        }
+    };
 
     let mut head =
         auth_request::build(context, &route.policy, &settings.request).map_err(no_response)?;
@@ -148,7 +153,13 @@ fn confirms_outage(
         Ok(AuthResponse { head, .. }) => {
             head.status.is_server_error() || Some(head.status) == check_status
         }
-        Err(AuthError::TimedOut | AuthError::UpstreamDown | AuthError::Failed(_)) => true,
+        Err(
+            AuthError::TimedOut
+            | AuthError::UpstreamDown
+            | AuthError::Status(_)
+            | AuthError::NotSent(_)
+            | AuthError::Failed(_),
+        ) => true,
         Err(AuthError::Overloaded | AuthError::Draining) => false,
     }
 }
@@ -306,9 +317,7 @@ fn read_identity(
 ) -> Result<UpstreamIdentity, AuthError> {
     let status = head.status;
     if !status.is_success() {
-        let status = status.as_u16();
-        let cause = format!("unexpected status {status}");
-        return Err(AuthError::failed(cause));
+        return Err(AuthError::Status(status));
     }
 
     let source = &settings.identity;

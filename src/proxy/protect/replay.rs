@@ -21,6 +21,7 @@ use super::{
     operation::Operation,
 };
 use crate::{
+    fault::{Cause, Fault},
     proxy::{
         access_log::{AccessLog, CallLog},
         error::ProxyError,
@@ -57,7 +58,9 @@ pub(super) async fn replay(
         match Box::pin(authorize_when_up(context, route, endpoint, wait, access)).await? {
             Authorization::Granted => {}
             Authorization::Denied(denial) => {
-                access.cause = Some("the API denied the `replay.authorize` request");
+                access.cause = Some(Cause::no_fault(
+                    "the API denied the `replay.authorize` request",
+                ));
                 return Ok(denial);
             }
         }
@@ -177,8 +180,7 @@ async fn authorize(
         let logged_out = response.into_logged_out(&route.name, endpoint, cause);
         Err(logged_out.into())
     } else {
-        let error = AuthError::failed(format!("unexpected status {}", status.as_u16()));
-        Err(report_failure(endpoint, &error, log))
+        Err(report_failure(endpoint, &AuthError::Status(status), log))
     }
 }
 
@@ -189,7 +191,9 @@ fn report_failure(endpoint: &AuthorizeRequest, error: &AuthError, log: &CallLog)
         AuthError::Draining => return Rejection::Draining.into(),
         AuthError::UpstreamDown => return Rejection::UpstreamUnreachable.into(),
         AuthError::TimedOut => ProxyError::AuthorizationTimedOut,
-        AuthError::Failed(_) => ProxyError::AuthorizationFailed,
+        AuthError::Status(status) => ProxyError::AuthorizationFailed(Fault::of_lookup(*status)),
+        AuthError::NotSent(_) => ProxyError::AuthorizationFailed(Fault::ApiUnreachable),
+        AuthError::Failed(_) => ProxyError::AuthorizationFailed(Fault::LookupUnanswered),
     };
 
     log.warn(

@@ -25,6 +25,7 @@ use super::{
     error_page::{self, ProblemFormat},
 };
 use crate::{
+    fault::{Cause, Fault},
     proxy::{
         Settings,
         body::{self, Body},
@@ -44,7 +45,7 @@ pub(crate) struct Problem {
     title: &'static str,
     detail: Cow<'static, str>,
     /// The cause for the access log, if `kind` has several.
-    pub(crate) cause: Option<&'static str>,
+    pub(crate) cause: Option<Cause>,
     pub(crate) idempotency_status: IdempotencyStatus,
     headers: HeaderList,
     /// The extension members of the document (RFC 9457 §3.2), such as `record_id`.
@@ -107,7 +108,7 @@ impl Problem {
     }
 
     #[must_use]
-    pub(crate) fn with_cause(self, cause: &'static str) -> Self {
+    pub(crate) fn with_cause(self, cause: Cause) -> Self {
         Self {
             cause: Some(cause),
             ..self
@@ -297,7 +298,8 @@ impl Problem {
 
     fn request_invalid(description: &'static str) -> Self {
         let detail = format!("The request is invalid: {description}.");
-        Self::new(ProblemType::RequestInvalid, detail).with_cause(description)
+        Self::new(ProblemType::RequestInvalid, detail)
+            .with_cause(Fault::InvalidRequest.because(description))
     }
 
     fn unavailable(kind: ProblemType, detail: impl Into<Cow<'static, str>>) -> Self {

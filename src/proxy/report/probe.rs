@@ -1,4 +1,4 @@
-//! The report's findings about a route's probe.
+//! The report's notices about a route's probe.
 //!
 //! Recovery after no answer is *automatic* if the probe's "not executed" lets the retry
 //! execute. Otherwise the probe *only confirms* the operations that did execute.
@@ -7,7 +7,7 @@ use oncegate_core::idempotency::{ProbePlan, policy::response_conditions::Release
 
 use crate::{
     proxy::protect::probe::verification::{Absence, History},
-    report::{Finding, RouteReport},
+    report::{Kind, Notice, Recovery, RouteReport},
     runtime::boot_time::BootTime,
 };
 
@@ -42,16 +42,20 @@ impl Standing {
 }
 
 /// Returns what happens after no answer on a route with this probe.
-pub(super) fn lost_response(plan: &ProbePlan, history: &History, now: BootTime) -> Finding {
+pub(super) fn lost_response(
+    plan: &ProbePlan,
+    history: &History,
+    now: BootTime,
+) -> Notice<Recovery> {
     match Standing::of(plan, history, now) {
         Standing::Failing => {
             let message = "an operator decides, because the probe fails its checks";
-            Finding::new("operator", message)
+            Notice::new(Recovery::Operator, message)
         }
         Standing::Missed => confirms_only("a check has missed"),
         Standing::AwaitingFirstFind => {
             let message = "the probe is not checked yet, so no retry executes again";
-            Finding::new("unchecked", message)
+            Notice::new(Recovery::Unchecked, message)
         }
         Standing::Trusted => match plan.settle {
             None => trusted_without_settle(history.absence),
@@ -60,7 +64,7 @@ pub(super) fn lost_response(plan: &ProbePlan, history: &History, now: BootTime) 
     }
 }
 
-fn trusted_without_settle(absence: Absence) -> Finding {
+fn trusted_without_settle(absence: Absence) -> Notice<Recovery> {
     match absence {
         Absence::NotShown => {
             confirms_only("probe.settle is not set, and its control cannot show absence")
@@ -69,31 +73,31 @@ fn trusted_without_settle(absence: Absence) -> Finding {
     }
 }
 
-fn trusted_with_settle(plan: &ProbePlan, absence: Absence) -> Finding {
+fn trusted_with_settle(plan: &ProbePlan, absence: Absence) -> Notice<Recovery> {
     match absence {
         Absence::NotShown => {
             let remedy = "set probe.total for a list, or probe.not_executed for a probe by status";
             confirms_only("its control cannot show absence").remedy(remedy)
         }
-        Absence::Shown => Finding::new("automatic", "recovery is automatic"),
+        Absence::Shown => Notice::new(Recovery::Automatic, "recovery is automatic"),
         // A verification has found its operation, or the probe would not be trusted. A control
         // would have followed that verification, so this probe has none.
         Absence::Untested if plan.verify => {
             let message = "recovery is automatic if the probe can show absence, which it has no \
                  control to test";
-            Finding::new("automatic", message)
+            Notice::new(Recovery::Automatic, message)
         }
         Absence::Untested => {
             let message = "recovery is automatic, but the probe is never checked, because \
                  probe.verify = false";
-            Finding::new("automatic", message)
+            Notice::new(Recovery::Automatic, message)
         }
     }
 }
 
-fn confirms_only(cause: &str) -> Finding {
+fn confirms_only(cause: &str) -> Notice<Recovery> {
     let message = format!("the probe only confirms executions, because {cause}");
-    Finding::new("confirms-only", message)
+    Notice::new(Recovery::ConfirmsOnly, message)
 }
 
 pub(super) fn add_failed_tests(report: &mut RouteReport, history: &History, now: BootTime) {
@@ -105,7 +109,7 @@ pub(super) fn add_failed_tests(report: &mut RouteReport, history: &History, now:
         let remedy = "if the API reports failures inside a 2xx, also in `result` or `data`, list \
              them in outcome.unknown_if; otherwise correct probe.path and probe.match, and use a \
              query that reads committed rows";
-        problems.push(Finding::new("probe-missed", message).remedy(remedy));
+        problems.push(Notice::new(Kind::ProbeMissed, message).remedy(remedy));
     }
 
     if history.has_failed_control(now) {
@@ -113,7 +117,7 @@ pub(super) fn add_failed_tests(report: &mut RouteReport, history: &History, now:
              that does not exist";
         let remedy =
             "correct probe.path, or set probe.match so that the body decides instead of the status";
-        problems.push(Finding::new("probe-control", message).remedy(remedy));
+        problems.push(Notice::new(Kind::ProbeControl, message).remedy(remedy));
     }
 
     let inconclusive = history.inconclusive_in_a_row;
@@ -121,7 +125,7 @@ pub(super) fn add_failed_tests(report: &mut RouteReport, history: &History, now:
         let message = format!("the last {inconclusive} checks of the probe were inconclusive");
         let remedy = "find the cause in the log, under \"check of the probe was inconclusive\", \
              and correct the probe";
-        problems.push(Finding::new("probe-inconclusive", message).remedy(remedy));
+        problems.push(Notice::new(Kind::ProbeInconclusive, message).remedy(remedy));
     }
 }
 
@@ -137,7 +141,7 @@ pub(super) fn add_wrong_releases(report: &mut RouteReport, causes: &[ReleaseCaus
             ReleaseCause::Condition(_) => "move that condition to outcome.unknown_if",
         };
 
-        let finding = Finding::new("released-but-executed", message).remedy(remedy);
-        report.problems.push(finding);
+        let notice = Notice::new(Kind::ReleasedButExecuted, message).remedy(remedy);
+        report.problems.push(notice);
     }
 }

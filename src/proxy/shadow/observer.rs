@@ -19,6 +19,7 @@ use tokio::sync::oneshot;
 
 use super::{Forwarded, PendingRequest, upload::ObservedBody};
 use crate::{
+    fault::{Cause, Fault},
     proxy::{
         ConfigSnapshot, Proxy,
         observe::ObservedRequest,
@@ -79,10 +80,12 @@ impl Observer {
         let observations = self.config.observations(&self.route);
         let time_limit = self.config.settings.store_timeout * CLAIM_TIMEOUT_FACTOR;
         let claimed = tokio::time::timeout(time_limit, self.claim_record(&claim)).await;
-        let Ok(Some(claimed)) = claimed else {
-            let reason = "the store is unavailable or is not accepting new keys";
-            observations.record_not_observed(&self.route, reason);
-            return;
+        let claimed = match claimed.unwrap_or(Err(Fault::StoreSlow)) {
+            Ok(claimed) => claimed,
+            Err(fault) => {
+                let cause = fault.because("the store is unavailable or is not accepting new keys");
+                return observations.record_not_observed(&self.route, cause);
+            }
         };
 
         let call = self.proxy.observations.calls.start();
@@ -131,7 +134,7 @@ impl Observer {
                 }
 
                 let status = forwarded.await.unwrap_or(Forwarded::DROPPED).status;
-                let prediction = ShadowDecision::Reject(rejection.label());
+                let prediction = ShadowDecision::Reject(rejection);
                 observations.record_prediction(&self.route, None, &prediction, status);
             }
             NoClaim::NoKey => observations.record_without_key(headers),
@@ -139,9 +142,10 @@ impl Observer {
         }
     }
 
-    /// Claims the shadow record. Returns `None` if every try failed.
-    async fn claim_record(&self, claim: &Claim) -> Option<ClaimResult> {
+    /// Claims the shadow record. If every try fails, returns the latest fault.
+    async fn claim_record(&self, claim: &Claim) -> Result<ClaimResult, Fault> {
         let store = &self.proxy.store;
+        let mut fault = None;
 
         for _ in 0..MAX_WRITE_TRIES {
             let result = store
@@ -149,25 +153,26 @@ impl Observer {
                 .await;
 
             match result {
-                Ok(SwapResult::Applied | SwapResult::Recreated) => return Some(ClaimResult::Won),
+                Ok(SwapResult::Applied | SwapResult::Recreated) => return Ok(ClaimResult::Won),
                 Ok(SwapResult::Conflict {
                     current: Some(current),
-                }) => return Some(self.predict_from(claim, &current)),
+                }) => return Ok(self.predict_from(claim, &current)),
                 // The conflicting record has disappeared, so the next try may succeed.
                 Ok(SwapResult::Conflict { current: None }) => {}
                 // The claim was written, but the store may have lost an earlier record. The request
                 // is forwarded in any case, so the claim is kept and gets its outcome.
-                Err(StoreError::UnsafeClaim(_)) => return Some(ClaimResult::Won),
+                Err(StoreError::UnsafeClaim(_)) => return Ok(ClaimResult::Won),
                 Err(error) => {
                     tracing::debug!(
                         record_id = %claim.id, %error,
                         "failed to claim a shadow record"
                     );
+                    fault = error.logged_cause().fault;
                 }
             }
         }
 
-        None
+        Err(fault.unwrap_or(Fault::StoreError))
     }
 
     fn predict_from(&self, claim: &Claim, current: &StoredRecord) -> ClaimResult {
@@ -204,7 +209,7 @@ impl Observer {
     async fn build_claim(&self, request: PendingRequest) -> Result<BuiltClaim, NoClaim> {
         // If the upload failed or the upstream stopped reading it, there is no fingerprint.
         let Ok(body) = request.body.await else {
-            let reason = "the request body was not read to its end";
+            let reason = Cause::no_fault("the request body was not read to its end");
             return Err(NoClaim::NotObserved(reason));
         };
         let KeyAndFingerprint { key, fingerprint } =
@@ -254,7 +259,7 @@ impl Observer {
             ObservedBody::MemoryLimit => {
                 let reason = "the request body exceeds the memory available to shadow mode \
                      (limits.body_memory)";
-                Err(NoClaim::NotObserved(reason))
+                Err(NoClaim::NotObserved(Fault::OutOfMemory.because(reason)))
             }
         }
     }
@@ -280,7 +285,9 @@ impl Observer {
         };
 
         let parsed = blocking::run_parser(length, parse).await;
-        parsed.unwrap_or(Err(NoClaim::NotObserved("oncegate is shutting down")))
+        parsed.unwrap_or(Err(NoClaim::NotObserved(Cause::no_fault(
+            "oncegate is shutting down",
+        ))))
     }
 
     fn new_claim(
@@ -338,7 +345,7 @@ enum NoClaim {
     NoKey,
     /// Enforcement would have rejected the request before its claim.
     Rejected(Rejection),
-    NotObserved(&'static str),
+    NotObserved(Cause),
 }
 
 struct KeyAndFingerprint {

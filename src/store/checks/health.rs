@@ -10,8 +10,11 @@ use tokio::time::Instant;
 
 use super::{
     suspension::{SuspendReason, Suspensions},
-    usage::Space,
+    usage::{FILLING_RATIO, Space},
 };
+
+/// The usage must fall below this before the warning about a filling store is repeated.
+const RELIEVED_RATIO: f64 = FILLING_RATIO - 0.05;
 
 /// The result of [`Backend::health`](crate::store::Backend::health).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -40,6 +43,7 @@ pub struct LowCapacity {
 #[derive(Debug, Default)]
 pub(in crate::store) struct HealthTracker {
     grace_until: Option<Instant>,
+    is_filling: bool,
 }
 
 impl HealthTracker {
@@ -56,6 +60,7 @@ impl HealthTracker {
     pub(in crate::store) fn apply(&mut self, health: &Health, suspensions: &Suspensions) {
         let now = Instant::now();
 
+        self.warn_if_filling(health.space.map_or(0.0, Space::ratio));
         for reason in [SuspendReason::Full, SuspendReason::LowDisk] {
             match &health.low_capacity {
                 Some(low) if low.reason == reason => suspensions.suspend(reason, &low.message),
@@ -76,6 +81,19 @@ impl HealthTracker {
             suspensions.suspend(SuspendReason::DataUnverified, message);
         } else {
             suspensions.resume(SuspendReason::DataUnverified);
+        }
+    }
+
+    fn warn_if_filling(&mut self, ratio: f64) {
+        if ratio < RELIEVED_RATIO {
+            self.is_filling = false;
+        } else if ratio >= FILLING_RATIO && !self.is_filling {
+            self.is_filling = true;
+            tracing::warn!(
+                "the store is filling up, at {:.0}% of its limit; give it more space before it \
+                 refuses new keys (docs/troubleshooting.md#the-store-is-filling)",
+                ratio * 100.0
+            );
         }
     }
 }

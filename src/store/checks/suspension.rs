@@ -11,7 +11,10 @@ use std::{
 use parking_lot::Mutex;
 use strum::IntoStaticStr;
 
-use crate::telemetry::LogLimiter;
+use crate::{
+    fault::{Cause, Fault},
+    telemetry::LogLimiter,
+};
 
 /// Why new claims are suspended, ordered from most to least restrictive.
 #[derive(
@@ -83,9 +86,16 @@ impl SuspendReason {
         }
     }
 
-    /// Returns the `cause` for the access log.
-    pub(in crate::store) fn logged_cause(self) -> &'static str {
-        match self {
+    pub(crate) fn fault(self) -> Fault {
+        if self.may_hide_records() {
+            Fault::StoreSuspended
+        } else {
+            Fault::StoreFull
+        }
+    }
+
+    pub(crate) fn logged_cause(self) -> Cause {
+        self.fault().because(match self {
             Self::Moved => "the store has been moved",
             Self::TwoStores => "two stores are behind one address",
             Self::ConfigUnverified => "the ID settings are not compared with the store's yet",
@@ -95,7 +105,7 @@ impl SuspendReason {
             Self::SettingsUnreadable => "the store's ID settings cannot be read",
             Self::Full => "the store is full",
             Self::LowDisk => "the store's disk is nearly full",
-        }
+        })
     }
 
     /// Returns whether existing records may be used. Returns `false` if this instance may derive

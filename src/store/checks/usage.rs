@@ -10,6 +10,10 @@ use parking_lot::Mutex;
 /// cannot fill a store between two polls.
 pub(in crate::store) const MIN_ESTIMATED_BYTES: usize = 1 << 10;
 
+/// From this fraction of its limit, a store is *filling*: the proxy begins to save space, and the
+/// log and the report warn.
+pub(crate) const FILLING_RATIO: f64 = 0.6;
+
 /// A poll is due when the writes since the last one exceed the limit divided by this.
 const EARLY_POLL_DIVISOR: u64 = 100;
 

@@ -63,6 +63,24 @@ pub fn wait_for_recent(proxy: &Proxy, name: &str, expected: &[&str]) {
     });
 }
 
+/// Waits until the report has exactly the `expected` troubles, and returns its summary. Each is
+/// written as `SEVERITY COUNT PARTY: TITLE`.
+pub fn wait_for_troubles(proxy: &Proxy, expected: &[&str]) -> Value {
+    let describe = |trouble: &Value| {
+        let [severity, party, title] =
+            ["severity", "party_name", "title"].map(|member| trouble[member].as_str().unwrap());
+        format!("{severity} {} {party}: {title}", trouble["count"])
+    };
+
+    let mut summary = Value::Null;
+    proxy.wait_until(&format!("the troubles are {expected:?}"), || {
+        summary = admin_json(proxy, "/report")["summary"].take();
+        let troubles = summary["troubles"].as_array().unwrap().iter();
+        troubles.map(describe).eq(expected.iter().copied())
+    });
+    summary
+}
+
 /// Returns the `kind` of each problem or note in an array.
 pub fn kinds(findings: &Value) -> Vec<&str> {
     let findings = findings.as_array().unwrap().iter();

@@ -29,6 +29,9 @@ const screenshot = (page, name) => page.screenshot({ path: `${screenshotDir}/${n
 /** Returns the first line of each box that says what is wrong now. */
 const presentFacts = (page) => page.locator("#present .finding > :first-child").allTextContents();
 
+/** Returns the name and the mark of each party. */
+const parties = (page) => page.locator(".party h2").allTextContents();
+
 /** Returns the distinct values of a CSS property among the nodes of `locator`, which must have one. */
 async function styles(locator, property) {
   await locator.first().waitFor();
@@ -407,6 +410,8 @@ const scenarios = {
     await signIn(page);
     await waitForText(page, "since it started: no request had a key.");
     assert.deepEqual(await presentFacts(page), []);
+    assert.deepEqual(await parties(page), ["Clients", "oncegate", "Redis", "API"]);
+    await waitForText(page, "This route has had no request.");
     assert.deepEqual(await page.locator("#routes h3").allTextContents(), ["create-payment enforce"]);
     assert.equal(await page.locator(".total").count(), 0);
     await screenshot(page, "idle");
@@ -424,7 +429,8 @@ const scenarios = {
     await waitForText(page, "Cannot list the records");
     await goTo(page, "Overview");
     await page.reload();
-    await waitForText(page, "New keys are refused (store: ");
+    await waitForText(page, "Redis: unreachable");
+    assert.deepEqual(await parties(page), ["Clients", "oncegate", "Redis✕", "API"]);
     assert.equal((await presentFacts(page)).length, 1);
     await screenshot(page, "store-down");
 
@@ -454,7 +460,7 @@ const scenarios = {
     const listings = recordListings(page);
     await signIn(page);
     await waitForText(page, "2 requests got a server error that was stored");
-    await waitForText(page, "Executed2Server errors2");
+    await waitForText(page, "Executed2With a stored server error2");
     await screenshot(page, "server-errors-note");
     assert.ok(!(await page.locator("#overview-page").textContent()).includes("oncegate keys"));
     await page.getByRole("link", { name: "Review the server errors" }).click();
@@ -588,7 +594,7 @@ const scenarios = {
 
     const page = await open(browser);
     await signIn(page);
-    await waitForText(page, "Unknown1Rejected: outcome-unknown1");
+    await waitForText(page, "Unknown1Rejected with outcome-unknown1");
     await page.locator("#present .finding", { hasText: "1 unknown outcome to resolve" }).locator("[href='#unknown']").waitFor();
 
     // These requests ended before the page was opened.
@@ -597,14 +603,15 @@ const scenarios = {
 
     // `lost` was first used with another body.
     for (const key of [..."abcdefgh", ..."abc", "lost", "lost"]) await send("/pay", "a", key);
-    await waitForText(page, "Executed8Server errors1Replayed3Unknown1Rejected: key-reused2Rejected: outcome-unknown1");
+    await waitForText(page, "Executed8With a stored server error1Replayed3Unknown1");
+    await waitForText(page, "Rejected with key-reused2Rejected with outcome-unknown1");
     await waitForText(page, "4repeated requests kept from the API3 got a replay1 had no response to replay");
     const colors = [
       await colorOf(page, "Executed", "executed"),
       await colorOf(page, "Replayed", "repeat"),
       await colorOf(page, "key-reused", "other"),
       await colorOf(page, /unknown/i, "unknown"),
-      await colorOf(page, "Server errors", "server-error"),
+      await colorOf(page, "stored server error", "server-error"),
     ];
     assert.equal(new Set(colors).size, colors.length);
     assert.equal(await page.getByText("If the API does not answer").count(), 0);
@@ -621,7 +628,7 @@ const scenarios = {
 
     await send("/refund", "a", "refund");
     await send("/refund", "a", "refund");
-    await page.locator("#present .error", { hasText: "create-refund: 1 request repeated" }).waitFor();
+    await page.locator("#present .problem", { hasText: "create-refund: 1 request repeated" }).waitFor();
     await waitForText(page, /since it started: 11 of 16 protected requests got a 2xx, the last \d+ \w+ ago\.$/);
     await waitForText(page, "Enforcing create-refund would have refused 0 of 2 since the start");
     await waitForText(page, "2create-refundthe route is in shadow mode");
@@ -651,20 +658,20 @@ const scenarios = {
   async unreachable(browser) {
     const page = await open(browser);
     await signIn(page);
-    await waitForText(page, "the API was unreachable");
+    await waitForText(page, "API: unreachable");
     await waitForText(page, "5All other requests502 upstream-unreachable: ");
-    assert.deepEqual(await presentFacts(page), ["The API was unreachable at the latest attempt to connect."]);
+    assert.deepEqual(await presentFacts(page), ["✕API: unreachable"]);
     assert.equal(await page.getByText("Ready").count(), 0);
     await colorOf(page, "upstream-unreachable", "server-error");
     await waitForText(page, "1 request may have executed again");
-    await waitForText(page, "If the API does not answer: a retry is sent to the API again");
+    await waitForText(page, "If the API does not answer: a retry executes again");
     await screenshot(page, "api-down");
 
     assert.deepEqual(await page.locator("#routes h3").allTextContents(), ["All other requests enforce"]);
 
     await page.route(/\/report$/, (route) => route.abort());
     await waitForText(page, "The figures below are out of date.");
-    assert.equal(await page.locator(":is(#headline, #present, #recent, #notes) > *").count(), 0);
+    assert.equal(await page.locator(":is(#parties, #present, #recent, #notes) > *").count(), 0);
   },
 
   async incident(browser) {
@@ -673,19 +680,53 @@ const scenarios = {
     await signIn(page);
     await waitForText(page, "8 requests are running");
 
-    const facts = (await presentFacts(page)).map((fact) => fact.replace(/\d+ (s|min)\./, "…."));
-    assert.deepEqual(facts, [
-      "The API is down, and 1 request is waiting.",
-      "8 requests are running at the API, the oldest for ….",
-      "1 unknown outcome to resolve.",
+    assert.deepEqual((await presentFacts(page)).sort(), [
+      "!1 unknown outcome to resolve.",
+      "!API: slow to answer",
+      "✕API: fails to finish its answers",
+      "✕API: unreachable",
     ]);
-    assert.equal(await page.locator("#overview-page .finding.error").count(), 1);
+    assert.deepEqual(await page.locator(".party strong").allTextContents(), ["Unreachable"]);
     assert.equal(await page.getByText("health check").count(), 1);
     await screenshot(page, "narrow-incident");
 
-    const box = (selector) => page.locator(selector).boundingBox();
-    const [headline, present, chart] = await Promise.all(["#headline", "#present", "figure"].map(box));
-    assert.ok(headline.y < present.y && present.y + present.height < Math.min(phone.height, chart.y));
+    const box = (key) => page.locator(`[data-key=${key}]`).boundingBox();
+    const keys = ["clients", "oncegate", "store", "api", "api-unreachable"];
+    const [clients, oncegate, store, api, trouble] = await Promise.all(keys.map(box));
+    assert.deepEqual([clients.y, store.y, clients.x], [oncegate.y, api.y, store.x]);
+    assert.ok(api.y < trouble.y && trouble.y + trouble.height < phone.height);
+    await expectToFitPhone(page);
+  },
+
+  async poll(browser) {
+    const page = await open(browser);
+    await signIn(page);
+    await page.getByRole("link", { name: "Review the requests that may have run" }).focus();
+    await page.locator("#headline").evaluate(({ lastChild: text }) => {
+      const start = text.data.indexOf("protected");
+      getSelection().setBaseAndExtent(text, start, text, start + "protected".length);
+    });
+
+    // These change the selected sentence, and add a notice above the link.
+    const invalid = { method: "POST", headers: { Authorization: "Bearer a", "Idempotency-Key": "a b" } };
+    for (let count = 0; count < 10; count++) await fetch(`http://127.0.0.1:${argument}/pay`, invalid);
+    await waitForText(page, "0 of 11 protected requests");
+    await waitForText(page, "Clients: invalid requests are refused");
+
+    assert.equal(await page.evaluate(() => getSelection().toString()), "protected");
+    assert.equal(await page.evaluate(() => document.activeElement.hash), "#unknown");
+  },
+
+  async uuid(browser) {
+    const page = await openQueue(browser, 1);
+    await screenshot(page, "uuid");
+
+    const lines = await page.locator("#rows .badge").evaluate((badge) => {
+      const range = new Range();
+      range.selectNodeContents(badge);
+      return range.getClientRects().length;
+    });
+    assert.equal(lines, 1);
     await expectToFitPhone(page);
   },
 

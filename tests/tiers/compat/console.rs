@@ -447,6 +447,27 @@ fn incident_fits_the_first_screen_of_a_phone() {
 }
 
 #[test]
+fn poll_keeps_the_selection_and_the_focus() {
+    let (upstream, redis) = (Upstream::payments(), RedisServer::start());
+    let proxy = builder(&upstream, &redis).start();
+    make_unknown(&proxy, &upstream, &payment("k", "order-1"));
+
+    browse("poll", &proxy, &proxy.port().to_string());
+
+    assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
+fn badge_beside_a_uuid_has_one_line() {
+    let (upstream, redis) = (Upstream::payments(), RedisServer::start());
+    let proxy = builder(&upstream, &redis).start();
+    let uuid = "8e03978e-40d5-43e8-bc93-6894a57f9324";
+    make_unknown(&proxy, &upstream, &payment(uuid, uuid));
+
+    browse("uuid", &proxy, "");
+}
+
+#[test]
 fn demo_leaves_payments_to_resolve() {
     let stderr = CheckedStderr::new();
     let mut demo = tools::command(binary())

@@ -92,18 +92,6 @@ impl Risk {
         risks
     }
 
-    /// Returns the `kind` of the report's note.
-    pub fn kind(&self) -> &'static str {
-        match self {
-            Self::SharedScope => "shared-scope",
-            Self::ReleasedStatus(_) => "released-status",
-            Self::IgnoredBody => "ignored-body",
-            Self::RetriedUnknown(_) => "retried-unknown",
-            Self::UnverifiedProbe => "unverified-probe",
-            Self::StoreBypass => "store-bypass",
-        }
-    }
-
     /// Returns what to change to restore the guarantee.
     pub fn remedy(&self) -> &'static str {
         match self {
@@ -263,28 +251,15 @@ mod tests {
     }
 
     #[test]
-    fn each_risk_has_a_kind_and_a_remedy_of_its_own() {
-        for (risk, kind, remedy) in [
-            (Risk::SharedScope, "shared-scope", "`scope`"),
-            (
-                Risk::ReleasedStatus(StatusCode::OK),
-                "released-status",
-                "`outcome.unknown`",
-            ),
-            (Risk::IgnoredBody, "ignored-body", "`fingerprint.ignore`"),
-            (
-                Risk::RetriedUnknown(Method::POST),
-                "retried-unknown",
-                "`hold`",
-            ),
-            (
-                Risk::UnverifiedProbe,
-                "unverified-probe",
-                "`verify = false`",
-            ),
-            (Risk::StoreBypass, "store-bypass", "`reject`"),
+    fn each_risk_has_a_remedy_of_its_own() {
+        for (risk, remedy) in [
+            (Risk::SharedScope, "`scope`"),
+            (Risk::ReleasedStatus(StatusCode::OK), "`outcome.unknown`"),
+            (Risk::IgnoredBody, "`fingerprint.ignore`"),
+            (Risk::RetriedUnknown(Method::POST), "`hold`"),
+            (Risk::UnverifiedProbe, "`verify = false`"),
+            (Risk::StoreBypass, "`reject`"),
         ] {
-            assert_eq!(risk.kind(), kind);
             assert!(risk.remedy().contains(remedy), "{risk:?}");
         }
     }

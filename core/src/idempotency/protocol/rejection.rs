@@ -121,7 +121,11 @@ pub enum TokenRejection {
 pub enum IdentityFailure {
     /// The JWT verification keys are unavailable.
     NoKeys,
-    /// The `forward-auth` lookup got no complete response.
+    /// The `forward-auth` lookup could not connect.
+    Unreachable,
+    /// The lookup waited too long for a free connection, or for its response.
+    TimedOut,
+    /// The lookup got no complete response for another reason.
     NoResponse,
     /// The lookup got a response with this status, and no usable ID.
     NoId(StatusCode),

@@ -13,6 +13,7 @@ use oncegate_core::idempotency::{
 use tokio::time::Instant;
 
 use crate::{
+    fault::Cause,
     proxy::{
         access_log::AccessLog,
         error::ProxyError,
@@ -101,7 +102,7 @@ pub(super) struct RecordIo<'a> {
     /// The address of the API that has answered this request's latest probe.
     probed: Option<Destination>,
     /// The access log's `cause` for the latest error of the store.
-    store_cause: Option<&'static str>,
+    store_cause: Option<Cause>,
 }
 
 impl<'a> RecordIo<'a> {

@@ -21,6 +21,7 @@ use tokio::time::Instant;
 use super::upstream_result::{NotSent, ReadEnd, UpstreamResult};
 use crate::{
     failpoint::{self, Point},
+    fault::Fault,
     proxy::{
         ConfigSnapshot, Proxy,
         access_log::CallLog,
@@ -179,7 +180,7 @@ impl UpstreamCall<'_> {
         // This fails if the header map has no room for the added headers. That is rare, so
         // `NotSent` has no variant for it, and it is reported like a failed connect.
         let Some(request) = self.build_request() else {
-            let cause = "the request has too many headers";
+            let cause = Fault::InvalidRequest.because("the request has too many headers");
             return Err(TryError::NotSent(NotSent::Unreachable(cause)));
         };
 
@@ -286,21 +287,21 @@ impl UpstreamCall<'_> {
         };
         let is_shutdown = reason == UnknownReason::Shutdown;
         let cause = if is_shutdown {
-            "no response within `shutdown_grace`"
+            Fault::Interrupted.because("no response within `shutdown_grace`")
         } else {
-            "no response within `max_execution`"
+            Fault::ApiSlow.because("no response within `max_execution`")
         };
 
         if !is_unwritten {
             self.count_failure(UpstreamPhase::Headers);
-            self.log.warn(NO_ANSWER, cause);
+            self.log.warn(NO_ANSWER, cause.phrase);
             return TryError::Lost(NoAnswer { reason, cause });
         }
 
         if is_shutdown {
             TryError::NotSent(NotSent::Draining)
         } else {
-            self.log.warn(NOT_SENT, cause);
+            self.log.warn(NOT_SENT, cause.phrase);
             TryError::NotSent(NotSent::Unreachable(cause))
         }
     }

@@ -7,6 +7,7 @@ use http::response::Parts;
 use oncegate_core::idempotency::{HeaderList, NotStored};
 
 use crate::{
+    fault::Cause,
     proxy::{
         body::{Reservation, ResponseBuffer},
         error::NoAnswer,
@@ -138,10 +139,9 @@ impl UpstreamResult {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub(super) enum NotSent {
-    /// Connecting failed, or the connection failed before the upstream accepted the request. The
-    /// text is the cause for the access log.
+    /// Connecting failed, or the connection failed before the upstream accepted the request.
     #[strum(serialize = "upstream_unreachable")]
-    Unreachable(&'static str),
+    Unreachable(Cause),
     /// Timed out waiting for one of the `upstream.max_connections` slots.
     Overloaded,
     /// Half the lease had passed since the store last confirmed the claim.

@@ -1,7 +1,4 @@
-//! The `cause` field of the access log, for unprotected requests and for the problem types that
-//! have several causes.
-//!
-//! Operators read these phrases. They are `&'static str`, so they cannot quote a request.
+//! The causes of unprotected requests, and of the problem types that have several.
 
 use http::HeaderMap;
 use oncegate_core::{
@@ -14,15 +11,18 @@ use oncegate_core::{
 
 use super::detail;
 use crate::{
+    fault::{Cause, Fault},
     proxy::request::{RequestContext, is_unread_key_header},
-    runtime::descriptors,
 };
 
-pub(crate) const RESPONSE_TIMEOUT: &str = "no response within `response_timeout`";
-pub(crate) const USED_UP_BY_LOOKUP: &str =
-    "the forward-auth lookup may have used up a rate limit, a token or a session";
-pub(crate) const UPLOAD_STALLED: &str = "the client's upload stalled";
-pub(crate) const NO_CALLER: &str = "the credential in `scope` is missing, repeated or split";
+pub(crate) const RESPONSE_TIMEOUT: Cause =
+    Fault::ApiSlow.because("no response within `response_timeout`");
+pub(crate) const USED_UP_BY_LOOKUP: Cause =
+    Cause::no_fault("the forward-auth lookup may have used up a rate limit, a token or a session");
+pub(crate) const UPLOAD_STALLED: Cause =
+    Fault::UploadStalled.because("the client's upload stalled");
+pub(crate) const NO_CALLER: Cause =
+    Cause::no_fault("the credential in `scope` is missing, repeated or split");
 const UNREAD_KEY: &str = "the key is in a header that `key.sources` does not list";
 
 /// Returns `None` if `rejection` says no more than its problem type.
@@ -30,25 +30,41 @@ pub(super) fn rejection(
     rejection: &Rejection,
     policy: &Policy,
     headers: &HeaderMap,
-) -> Option<&'static str> {
+) -> Option<Cause> {
     Some(match rejection {
-        Rejection::KeyMissing => key_missing(policy, headers),
-        Rejection::KeyInvalid(error) => key_invalid(*error),
-        Rejection::CallerUnknown => "the request has no credential that `scope` lists",
-        Rejection::SplitCookie => "a cookie that `scope` lists is split into chunks",
-        Rejection::CallerUnverified(reason) => detail::invalid_token(*reason),
-        Rejection::IdentityUnavailable(failure) => identity_unavailable(*failure),
-        Rejection::RequestInvalid(reason) => detail::invalid_request(*reason),
-        Rejection::OutcomeUnknown { since: Some(_) } => "an earlier attempt may have executed",
-        Rejection::OutcomeUnknown { since: None } => "the record is unreadable",
-        Rejection::ResponseNotStored { .. } => "the response cannot be replayed to this request",
-        Rejection::CancelUnsupported(reason) => reason.into(),
-        Rejection::StoreUnavailable => "a store operation failed",
-        Rejection::TooManyConflicts => "the record changed during every claim attempt",
-        Rejection::RecordDisappeared => "the record disappeared",
-        Rejection::UpstreamUnreachable => {
-            descriptors::exhausted_or("no address is up and accepts the request")
+        Rejection::KeyMissing => Fault::KeyMissing.because(key_missing(policy, headers)),
+        Rejection::KeyInvalid(error) => Fault::InvalidRequest.because(key_invalid(*error)),
+        Rejection::CallerUnknown => {
+            Fault::CallerUnknown.because("the request has no credential that `scope` lists")
         }
+        Rejection::SplitCookie => {
+            Fault::CallerUnknown.because("a cookie that `scope` lists is split into chunks")
+        }
+        Rejection::CallerUnverified(reason) => {
+            Fault::CallerUnknown.because(detail::invalid_token(*reason))
+        }
+        Rejection::IdentityUnavailable(failure) => identity_unavailable(*failure),
+        Rejection::RequestInvalid(reason) => {
+            Fault::InvalidRequest.because(detail::invalid_request(*reason))
+        }
+        Rejection::OutcomeUnknown { since: Some(_) } => {
+            Cause::no_fault("an earlier attempt may have executed")
+        }
+        Rejection::OutcomeUnknown { since: None } => {
+            Fault::StoreError.because("the record is unreadable")
+        }
+        Rejection::ResponseNotStored { .. } => {
+            Cause::no_fault("the response cannot be replayed to this request")
+        }
+        Rejection::CancelUnsupported(reason) => Fault::InvalidRequest.because(reason.into()),
+        Rejection::StoreUnavailable => Fault::StoreError.because("a store operation failed"),
+        Rejection::TooManyConflicts => {
+            Fault::StoreError.because("the record changed during every claim attempt")
+        }
+        Rejection::RecordDisappeared => Fault::StoreError.because("the record disappeared"),
+        Rejection::UpstreamUnreachable => Fault::ApiUnreachable
+            .because("no address is up and accepts the request")
+            .unless_out_of_descriptors(),
         Rejection::Overloaded(limit) => overloaded(*limit),
         Rejection::CallerChanged
         | Rejection::RequestTimeout
@@ -66,13 +82,13 @@ pub(crate) fn unprotected(
     route: &Route,
     context: &RequestContext,
     has_key: bool,
-) -> &'static str {
+) -> Cause {
     let request = &context.inbound.parts;
     let lists_method = |route: &Route| {
         route.template().is_some() && route.policy.methods.contains(&request.method)
     };
 
-    match reason {
+    let phrase = match reason {
         PassthroughReason::Off if route.template().is_some() => "the route is off",
         PassthroughReason::Off if context.config.routes.all().any(lists_method) => {
             "no route matches the request"
@@ -88,17 +104,25 @@ pub(crate) fn unprotected(
             "no route matches the request, and it has no key"
         }
         PassthroughReason::NoKey => key_missing(&route.policy, &request.headers),
-        PassthroughReason::NoCaller => NO_CALLER,
+        PassthroughReason::NoCaller => return NO_CALLER,
         PassthroughReason::Undecided => "the request has no key, and `when` cannot be tested",
-        PassthroughReason::NotObserved => shadowed(route),
+        PassthroughReason::NotObserved => return shadowed(route),
+    };
+
+    // A route that is off for a path of its own was meant to be.
+    let is_unrouted = reason == PassthroughReason::Off && route.is_fallback();
+    if is_unrouted && has_key && !request.method.is_safe() {
+        Fault::Unrouted.because(phrase)
+    } else {
+        Cause::no_fault(phrase)
     }
 }
 
-pub(crate) fn shadowed(route: &Route) -> &'static str {
-    match route.template() {
+pub(crate) fn shadowed(route: &Route) -> Cause {
+    Cause::no_fault(match route.template() {
         Some(_) => "the route is in shadow mode",
         None => "no route matches the request, and [defaults] is in shadow mode",
-    }
+    })
 }
 
 fn key_missing(policy: &Policy, headers: &HeaderMap) -> &'static str {
@@ -130,37 +154,49 @@ fn key_invalid(error: KeyError) -> &'static str {
     }
 }
 
-pub(crate) fn identity_unavailable(failure: IdentityFailure) -> &'static str {
+pub(crate) fn identity_unavailable(failure: IdentityFailure) -> Cause {
+    let no_response = |fault: Fault| {
+        fault
+            .because("the forward-auth request got no response, or only a part")
+            .unless_out_of_descriptors()
+    };
+
     match failure {
-        IdentityFailure::NoKeys => "the JWT keys are unavailable",
-        IdentityFailure::NoResponse => {
-            descriptors::exhausted_or("the forward-auth request got no response, or only a part")
-        }
-        IdentityFailure::NoId(status) => match status.as_u16() {
+        IdentityFailure::NoKeys => Fault::NoSigningKeys.because("the JWT keys are unavailable"),
+        IdentityFailure::Unreachable => no_response(Fault::ApiUnreachable),
+        IdentityFailure::TimedOut => no_response(Fault::ApiSlow),
+        IdentityFailure::NoResponse => no_response(Fault::LookupUnanswered),
+        IdentityFailure::NoId(status) => Fault::of_lookup(status).because(match status.as_u16() {
             ..300 => "the forward-auth response has no ID at `forward_auth.identity`",
             300..400 => "the forward-auth request got an unexpected redirect",
             400..500 => "the forward-auth request got an unexpected 4xx",
             500.. => "the forward-auth request got a 5xx",
-        },
+        }),
     }
 }
 
-pub(crate) fn overloaded(limit: Overload) -> &'static str {
+pub(crate) fn overloaded(limit: Overload) -> Cause {
     match limit {
-        Overload::BodyMemory => "`limits.body_memory` is reached",
-        Overload::UpstreamConnections => "`upstream.max_connections` is reached",
-        Overload::Executions => "`max_executions` is reached",
-        Overload::NewKeys => "`limits.new_keys_per_caller` is reached",
-        Overload::StoreSpace => "the store is nearly full",
-        Overload::StaleClaims => "too little of the lease was left to send the request",
+        Overload::BodyMemory => Fault::OutOfMemory.because("`limits.body_memory` is reached"),
+        Overload::UpstreamConnections => {
+            Fault::ApiSlow.because("`upstream.max_connections` is reached")
+        }
+        Overload::Executions => Fault::ApiSlow.because("`max_executions` is reached"),
+        Overload::NewKeys => {
+            Fault::TooManyNewKeys.because("`limits.new_keys_per_caller` is reached")
+        }
+        Overload::StoreSpace => Fault::StoreFilling.because("the store is nearly full"),
+        Overload::StaleClaims => {
+            Fault::StoreSlow.because("too little of the lease was left to send the request")
+        }
     }
 }
 
-pub(crate) fn not_stored(reason: NotStored) -> &'static str {
-    match reason {
+pub(crate) fn not_stored(reason: NotStored) -> Cause {
+    Cause::no_fault(match reason {
         NotStored::TooLarge => "the response was too large to store",
         NotStored::Streamed => "the response was too slow to store",
         NotStored::Broken => "the response was incomplete",
         NotStored::Resolved => "the record was resolved without a response",
-    }
+    })
 }

@@ -3,9 +3,13 @@
 use http::StatusCode;
 use oncegate_core::idempotency::protocol::rejection::SdkCategory;
 
+use crate::{fault::Fault, report::AnswerClass};
+
 /// The kind of a problem. It converts to the end of the `type` URI, such as `key-missing`.
 // A test compares the words between the braces with the reference, so variants have no comments.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::Display, strum::IntoStaticStr,
+)]
 #[strum(serialize_all = "kebab-case")]
 pub(crate) enum ProblemType {
     KeyMissing,
@@ -61,6 +65,48 @@ impl ProblemType {
             Self::Draining => (StatusCode::SERVICE_UNAVAILABLE, "Shutting down"),
             Self::UpstreamTimeout => (StatusCode::GATEWAY_TIMEOUT, "Upstream timeout"),
             Self::LoopDetected => (StatusCode::LOOP_DETECTED, "Loop detected"),
+        }
+    }
+
+    /// Returns the fault of a problem whose cause names none.
+    pub(crate) fn fault(self) -> Option<Fault> {
+        Some(match self {
+            Self::KeyMissing => Fault::KeyMissing,
+            Self::KeyReused => Fault::KeyReused,
+            Self::CallerUnknown => Fault::CallerUnknown,
+            Self::CallerChanged => Fault::CallerChanged,
+            Self::KeyInvalid
+            | Self::RequestInvalid
+            | Self::MethodNotAllowed
+            | Self::CancelUnsupported
+            | Self::NotImplemented => Fault::InvalidRequest,
+            Self::RequestTimeout => Fault::UploadStalled,
+            Self::RequestTooLarge => Fault::RequestTooLarge,
+            Self::LoopDetected => Fault::Loop,
+            Self::StoreUnavailable => Fault::StoreError,
+            Self::UpstreamUnreachable => Fault::ApiUnreachable,
+            Self::UpstreamTimeout | Self::Overloaded => Fault::ApiSlow,
+            Self::IdentityUnavailable => Fault::LookupUnanswered,
+            // These answer a retry, a cancellation or a shutdown as intended.
+            Self::InProgress
+            | Self::OutcomeUnknown
+            | Self::ResponseNotStored
+            | Self::Cancelled
+            | Self::Draining => return None,
+        })
+    }
+
+    pub(crate) fn class(self) -> AnswerClass {
+        let (status, _) = self.status_and_title();
+
+        if self == Self::OutcomeUnknown {
+            AnswerClass::Unknown
+        } else if matches!(self, Self::InProgress | Self::ResponseNotStored) {
+            AnswerClass::Repeat
+        } else if status.is_server_error() {
+            AnswerClass::ServerError
+        } else {
+            AnswerClass::Other
         }
     }
 

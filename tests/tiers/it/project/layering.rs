@@ -20,20 +20,21 @@ const LAYERS: &[(&str, &str)] = &[
     ("http_client", "tls"),
     ("routes", "idempotency"),
     ("data_loss", "idempotency"),
-    ("report", "idempotency"),
+    ("fault", "runtime"),
+    ("report", "idempotency fault"),
     ("telemetry", "idempotency file_error tls http_client"),
     ("jwt", "idempotency file_error tls http_client telemetry"),
     (
         "store",
-        "idempotency sys host_port runtime failpoint tls routes data_loss telemetry",
+        "idempotency sys host_port runtime fault failpoint tls routes data_loss telemetry",
     ),
     (
         "upstream",
-        "idempotency sys runtime failpoint tls telemetry",
+        "idempotency sys runtime fault failpoint tls telemetry",
     ),
     (
         "proxy",
-        "idempotency runtime failpoint tls routes report telemetry jwt store upstream",
+        "idempotency runtime fault failpoint tls routes report telemetry jwt store upstream",
     ),
     (
         "server",
@@ -41,7 +42,8 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "admin",
-        "idempotency file_error runtime failpoint tls routes report telemetry jwt store upstream",
+        "idempotency file_error runtime fault failpoint tls routes report telemetry jwt store \
+         upstream",
     ),
     (
         "config",

@@ -5,7 +5,7 @@ use crate::support::{
     metrics::Scrape,
     proxy::Proxy,
     redis::RedisServer,
-    report::{self, kinds},
+    report::{self, kinds, wait_for_troubles},
     upstream::{Script, Upstream},
 };
 
@@ -56,7 +56,7 @@ fn missing_append_only_file_is_a_note_until_it_is_turned_on() {
 }
 
 #[test]
-fn outage_gives_the_reason_of_readyz_and_counts_bypasses() {
+fn outage_names_the_store_and_counts_bypasses() {
     let (mut redis, upstream) = (RedisServer::start(), Upstream::payments());
     let proxy = Proxy::builder(&upstream)
         .store(&redis.url())
@@ -68,7 +68,7 @@ fn outage_gives_the_reason_of_readyz_and_counts_bypasses() {
         proxy.admin_get("/readyz").json()["reasons"][0] == "store: unreachable"
     });
     let text = wait_for_problems(&proxy, &["store-unavailable"]);
-    let expected = "  problem: new keys are refused (store: unreachable)";
+    let expected = "  ✗ Redis: unreachable";
     assert_eq!(text.lines().nth(1), Some(expected), "{text}");
 
     for _ in 0..2 {
@@ -83,6 +83,31 @@ fn outage_gives_the_reason_of_readyz_and_counts_bypasses() {
         proxy.report(&[]).stdout.contains(row)
     });
     assert_eq!(upstream.executions("k"), 2);
+}
+
+#[test]
+fn filling_store_is_a_warning_with_one_line_in_the_log() {
+    let redis = RedisServer::start_with(&["--maxmemory", "100mb"]);
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
+    let fill = |key, mebibytes: u32| {
+        redis.command(&["SETRANGE", key, &(mebibytes << 20).to_string(), "x"])
+    };
+    wait_for_troubles(&proxy, &[]);
+
+    fill("first", 63);
+    wait_for_troubles(&proxy, &["warning 0 Redis: filling up"]);
+    proxy.send(&Req::pay("k")).assert_executed(201);
+    proxy.expect_no_problem();
+
+    fill("second", 23);
+    wait_for_troubles(&proxy, &["problem 0 Redis: full"]);
+
+    redis.command(&["CONFIG", "SET", "maxmemory", "200mb"]);
+    wait_for_troubles(&proxy, &[]);
+    proxy.send(&Req::pay("k")).assert_replayed(201);
+    assert_eq!(proxy.log_count("the store is filling up"), 1);
+    assert_eq!(upstream.executions_total(), 1);
 }
 
 #[test]

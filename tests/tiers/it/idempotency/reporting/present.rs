@@ -15,7 +15,7 @@ use crate::support::{
 /// Waits until running executions are reported, and returns the line after the headline.
 fn wait_for_running(proxy: &Proxy) -> String {
     proxy.wait_until("the executions are reported", || {
-        kinds(&admin_json(proxy, "/report")["summary"]["present"]) == ["still-running"]
+        kinds(&admin_json(proxy, "/report")["summary"]["troubles"]) == ["api-slow"]
     });
 
     let text = report(proxy, &["--check"]);
@@ -48,7 +48,7 @@ fn hanging_executions_are_counted_after_five_seconds_with_or_without_their_clien
 
     // An age below five seconds would show that the line came too early.
     let line = wait_for_running(&proxy);
-    let pattern = r"^  warning: 7 requests are running at the API, the oldest for ([5-9]|\d\d) s$";
+    let pattern = r"^  ! API: .*\(7 requests are running at the API, the oldest for ([5-9]|\d\d) s";
     assert!(Regex::new(pattern).unwrap().is_match(&line), "{line}");
 
     latch.open();
@@ -70,7 +70,7 @@ fn retries_that_wait_for_a_hanging_execution_are_counted() {
     proxy.wait_for_waiters(2);
 
     let line = wait_for_running(&proxy);
-    assert!(line.ends_with("; 2 more waiting"), "{line}");
+    assert!(line.ends_with("; 2 more waiting)"), "{line}");
 
     latch.open();
     for client in &mut clients {
@@ -133,8 +133,9 @@ fn outage_is_said_once_after_the_headline_with_its_waiting_requests() {
 
     let output = proxy.report(&["--check"]);
     let lines: Vec<_> = output.stdout.lines().collect();
-    let outage = "  problem: the API is down, and 2 requests are waiting";
-    assert_eq!((lines[1], lines[3], output.code), (outage, "", 1));
+    assert!(lines[1].starts_with("  ✗ API: unreachable ("), "{output:?}");
+    assert!(lines[1].contains("; 2 requests waiting"), "{output:?}");
+    assert_eq!((lines[3], output.code), ("", 1));
     assert_eq!(output.stdout.matches("the health check of").count(), 1);
     assert_eq!(upstream.executions_total(), 0);
 }

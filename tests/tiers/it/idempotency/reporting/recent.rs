@@ -266,33 +266,22 @@ fn refused_lookups_are_shown() {
 }
 
 #[test]
-fn shadow_line_has_the_refusals_and_what_could_not_be_evaluated() {
-    let wrong_scope = "scope = ['cookie:session']";
-    for (settings, line) in [
-        (wrong_scope, "3 of 3 since the start: caller-unknown"),
-        (
-            FORWARD_AUTH,
-            "0 of 0 since the start (3 more could not be evaluated)",
-        ),
-    ] {
-        let upstream = with_lookup(404);
-        let proxy = builder(&upstream, &format!("mode = 'shadow'\n{settings}")).start();
+fn shadow_line_has_the_refusals() {
+    let upstream = Upstream::payments();
+    let proxy = builder(&upstream, "mode = 'shadow'\nscope = ['cookie:session']").start();
 
-        for number in 0..3 {
-            send_and_count(&proxy, &payment(number));
-        }
-
-        wait_for_recent(&proxy, "pay", &["3 201 unprotected"]);
-        assert_starts_with(
-            &proxy,
-            "no request was protected.\n\
-             Not protected:\n     3  pay  the route is in shadow mode",
-        );
-        let text = proxy.report(&[]).stdout;
-        let expected = format!(" ago\nEnforcing pay would have refused {line}\n");
-        assert!(text.contains(&expected), "{text}");
-        assert_eq!(upstream.executions_total(), 3);
+    for number in 0..3 {
+        send_and_count(&proxy, &payment(number));
     }
+
+    wait_for_recent(&proxy, "pay", &["3 201 unprotected"]);
+    assert_starts_with(
+        &proxy,
+        "no request was protected.\n\
+         Not protected:\n     3  pay  the route is in shadow mode  last … ago\n\
+         Enforcing pay would have refused 3 of 3 since the start: caller-unknown\n",
+    );
+    assert_eq!(upstream.executions_total(), 3);
 }
 
 #[test]

@@ -107,9 +107,9 @@ fn unknown_outcomes_are_counted_and_pass_the_check() {
     }
 
     let text = report::report(&proxy, &["--check"]);
-    let second_line = text.lines().nth(1);
+    let below_trouble = text.lines().nth(3);
     assert_eq!(
-        second_line,
+        below_trouble,
         Some("  warning: 2 unknown outcomes to resolve")
     );
 }
@@ -302,7 +302,7 @@ fn unreachable_api_is_a_note_until_it_is_reached() {
         ["upstream-unreachable"]
     );
     let text = report::report(&proxy, &["--check"]);
-    assert!(text.contains("warning: the API was unreachable"), "{text}");
+    assert!(text.contains("✗ API: unreachable"), "{text}");
 
     upstream.restart();
     proxy.send(&Req::pay("k")).assert_executed(201);

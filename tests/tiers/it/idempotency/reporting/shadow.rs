@@ -59,7 +59,7 @@ fn request_without_key_is_counted_separately() {
     assert_eq!((status, &stats["without_key"]), (201, &1.into()));
     assert_eq!(
         report(&proxy, &[])
-            .matches("1 request had no key and")
+            .matches("pay (shadow): 1 without a key")
             .count(),
         1
     );

@@ -1,0 +1,147 @@
+//! Why a request has failed, and whose fault that is. No decision about a request reads this.
+
+use http::StatusCode;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::runtime::descriptors;
+
+/// The parties to a request, in the order in which it reaches them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Party {
+    Clients,
+    Oncegate,
+    Store,
+    Api,
+}
+
+/// A way in which a party fails. Failures that have the same next step share a variant.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
+pub(crate) enum Fault {
+    KeyMissing,
+    KeyReused,
+    CallerUnknown,
+    CallerChanged,
+    InvalidRequest,
+    RequestTooLarge,
+    UploadStalled,
+    TooManyNewKeys,
+
+    /// A request had a key, and no route protects its path.
+    Unrouted,
+    /// A lookup got a redirect, an unexpected 4xx, or a 2xx without an ID.
+    LookupMisconfigured(StatusCode),
+    WrongEncryptionKey,
+    Loop,
+    OutOfMemory,
+    OutOfDescriptors,
+    /// A panic or a shutdown has ended an execution.
+    Interrupted,
+
+    StoreUnreachable,
+    StoreSlow,
+    StoreFilling,
+    StoreFull,
+    /// New claims are suspended, because records may be missing.
+    StoreSuspended,
+    StoreError,
+    /// An outcome was not stored before its response was sent.
+    Unrecorded,
+
+    ApiUnreachable,
+    /// Requests time out, or have filled a limit on connections or executions.
+    ApiSlow,
+    ResponseLost,
+    StoredServerError(StatusCode),
+    ServerError(StatusCode),
+    LookupFailed(StatusCode),
+    LookupUnanswered,
+    NoSigningKeys,
+}
+
+impl Fault {
+    /// A limit belongs to whoever fills it, and the configuration belongs to oncegate.
+    pub(crate) fn party(self) -> Party {
+        match self {
+            Self::KeyMissing
+            | Self::KeyReused
+            | Self::CallerUnknown
+            | Self::CallerChanged
+            | Self::InvalidRequest
+            | Self::RequestTooLarge
+            | Self::UploadStalled
+            | Self::TooManyNewKeys => Party::Clients,
+            Self::Unrouted
+            | Self::LookupMisconfigured(_)
+            | Self::WrongEncryptionKey
+            | Self::Loop
+            | Self::OutOfMemory
+            | Self::OutOfDescriptors
+            | Self::Interrupted => Party::Oncegate,
+            Self::StoreUnreachable
+            | Self::StoreSlow
+            | Self::StoreFilling
+            | Self::StoreFull
+            | Self::StoreSuspended
+            | Self::StoreError
+            | Self::Unrecorded => Party::Store,
+            Self::ApiUnreachable
+            | Self::ApiSlow
+            | Self::ResponseLost
+            | Self::StoredServerError(_)
+            | Self::ServerError(_)
+            | Self::LookupFailed(_)
+            | Self::LookupUnanswered
+            | Self::NoSigningKeys => Party::Api,
+        }
+    }
+
+    /// Returns the fault of a lookup whose response neither identifies nor refuses the caller.
+    pub(crate) fn of_lookup(status: StatusCode) -> Self {
+        if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
+            Self::LookupFailed(status)
+        } else {
+            Self::LookupMisconfigured(status)
+        }
+    }
+
+    pub(crate) const fn because(self, phrase: &'static str) -> Cause {
+        Cause {
+            fault: Some(self),
+            phrase,
+        }
+    }
+}
+
+/// Why a request has failed, or is unprotected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Cause {
+    pub(crate) fault: Option<Fault>,
+    /// The `cause` field of the access log. It is a constant, so it cannot quote a request.
+    pub(crate) phrase: &'static str,
+}
+
+impl Cause {
+    pub(crate) const OUT_OF_DESCRIPTORS: Self =
+        Fault::OutOfDescriptors.because(descriptors::EXHAUSTED);
+
+    /// Returns a cause that is no trouble, such as a route in shadow mode.
+    pub(crate) const fn no_fault(phrase: &'static str) -> Self {
+        Self {
+            fault: None,
+            phrase,
+        }
+    }
+
+    /// Blames a missing connection on oncegate if it has just run out of file descriptors.
+    #[must_use]
+    pub(crate) fn unless_out_of_descriptors(self) -> Self {
+        if descriptors::are_exhausted() {
+            Self::OUT_OF_DESCRIPTORS
+        } else {
+            self
+        }
+    }
+}
