@@ -1,5 +1,7 @@
 //! An API that restarts while a neighbour takes its address, or while DNS is slow or down.
 
+use std::thread;
+
 use super::network::{Host, Network};
 use crate::support::{
     client::{Req, parallel},
@@ -171,24 +173,33 @@ fn neighbour_with_the_same_certificate_gets_no_payment() {
 
 #[test]
 fn http2_payments_avoid_the_neighbour_and_the_pooled_connection() {
-    let servers = [(); 3].map(|()| FrameUpstream::start(|writer, stream| writer.pay(stream)));
-    let [old_api, new_api, neighbour] = servers.each_ref().map(FrameUpstream::url);
+    let [old_api, new_api] =
+        [(); 2].map(|()| FrameUpstream::start(|writer, stream| writer.pay(stream)));
+    let neighbour = Upstream::payments();
     let network = Network::new(OLD);
-    let old_host = network.host(OLD, &old_api);
+    let old_host = network.host(OLD, &old_api.url());
     let proxy = network
         .proxy(&network.url("http"))
         .set("upstream", "http = '2'")
         .set("upstream", "idle_reuse = '60s'")
+        .set("upstream", "connect_timeout = '20s'")
         .start();
     proxy.send(&Req::pay("first")).assert_executed(201);
 
     // An unprotected request does not share the payments' connection.
     old_host.stop_listening();
     assert_eq!(proxy.send(&Req::get("/")).status, 502);
-    let _hosts = swap(&network, &new_api, &neighbour);
-    pay_twenty(&proxy);
 
-    assert_eq!(servers.each_ref().map(FrameUpstream::requests), [1, 20, 0]);
+    network.hold_answers();
+    let _hosts = swap(&network, &new_api.url(), &neighbour.url());
+    thread::scope(|scope| {
+        scope.spawn(|| pay_twenty(&proxy));
+        proxy.wait_until("all wait for one lookup", || neighbour.connections() == 20);
+        network.release_answers();
+    });
+
+    assert_eq!((old_api.executions(), new_api.executions()), (1, 20));
+    assert_eq!(neighbour.bytes(), b"");
 }
 
 #[test]
