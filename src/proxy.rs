@@ -177,9 +177,14 @@ impl ConfigSnapshot {
             .collect();
         let observations = routes.all().map(|_| Arc::default()).collect();
         let recent_answers = routes.all().map(|_| Arc::default()).collect();
+        let lookup_services = settings
+            .lookup_services
+            .iter()
+            .map(|(url, service)| (url.clone(), Upstream::new(service.clone())))
+            .collect();
 
         Self {
-            lookup_services: BTreeMap::new(),
+            lookup_services,
             settings,
             routes,
             upstream,
@@ -223,18 +228,6 @@ impl ConfigSnapshot {
     /// Returns the recent answers of `route`, which must belong to this snapshot.
     fn recent_answers(&self, route: &Route) -> &Arc<RecentAnswers> {
         &self.recent_answers[route.index]
-    }
-
-    /// Creates the clients of the lookup services. Each keeps what its `previous` client, from
-    /// before a reload, knows about its addresses.
-    fn start_lookup_services(&mut self, previous: &BTreeMap<String, Upstream>) {
-        for (url, settings) in &self.settings.lookup_services {
-            let client = match previous.get(url) {
-                Some(old) => old.reconfigure(settings.clone()),
-                None => Upstream::new(settings.clone()),
-            };
-            self.lookup_services.insert(url.clone(), client);
-        }
     }
 
     fn keep_recent_answers(&mut self, previous: &Self) {
@@ -308,7 +301,6 @@ impl Proxy {
 
         let observations = observe::Observations::default();
         config.observations = observations.of_routes(&config.routes);
-        config.start_lookup_services(&BTreeMap::new());
 
         Arc::new(Self {
             config: ArcSwap::from_pointee(config),
@@ -340,7 +332,6 @@ impl Proxy {
     /// Replaces the configuration for new requests. Running requests are unaffected.
     pub(crate) fn reload(&self, mut config: ConfigSnapshot) {
         config.observations = self.observations.of_routes(&config.routes);
-        config.start_lookup_services(&self.config.load().lookup_services);
         config.keep_recent_answers(&self.config.load());
 
         let body_memory = config.settings.body_memory;

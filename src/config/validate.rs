@@ -187,6 +187,8 @@ fn resolve_lookup_services(
             http: HttpVersion::Http1,
             tls: None,
             health_uri: None,
+            // Probes rarely notice a restart, and another service's 404 would release a key.
+            confirms_every_address: true,
             ..api.with_only(&target)
         };
         services.insert(service.0.to_string(), settings);

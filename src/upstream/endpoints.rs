@@ -98,7 +98,7 @@ impl Endpoints {
                     } else {
                         let name = previous
                             .and_then(|old| old.name_of(target))
-                            .unwrap_or_default();
+                            .unwrap_or_else(|| Arc::new(HostName::new(settings)));
                         for old in old_endpoints.iter().filter(|old| old.target == *target) {
                             known.push(endpoint(old.address).listed_by(&name));
                         }

@@ -6,12 +6,13 @@
 //! it. An earlier lookup proves nothing, because the address can change hands after it.
 //!
 //! Other addresses need no lookup to connect, so they keep working while DNS is slow or down.
+//! The exception is [`Settings::confirms_every_address`].
 
 use std::{collections::HashMap, net::SocketAddr, time::Duration};
 
 use tokio::{sync::watch, time::Instant};
 
-use super::ConnectError;
+use super::{ConnectError, Settings};
 
 /// An attempt to connect has failed if it is given up after this long, or after a quarter of
 /// `connect_timeout`. A shorter one had no chance, because its request had little time left or was
@@ -28,6 +29,7 @@ const FORGET_AFTER: Duration = Duration::from_secs(600);
 #[derive(Debug, Default)]
 pub(super) struct HostName {
     state: watch::Sender<State>,
+    confirms_every_address: bool,
 }
 
 #[derive(Debug)]
@@ -58,6 +60,13 @@ pub(super) struct Lookup {
 }
 
 impl HostName {
+    pub(super) fn new(settings: &Settings) -> Self {
+        Self {
+            state: watch::Sender::default(),
+            confirms_every_address: settings.confirms_every_address,
+        }
+    }
+
     pub(super) fn is_in_doubt(&self, address: SocketAddr) -> bool {
         self.state.borrow().doubts.contains_key(&address)
     }
@@ -86,6 +95,10 @@ impl HostName {
         let mut wanted = None;
         self.state.send_if_modified(|state| {
             wanted = state.record_accepted(address, started);
+            if self.confirms_every_address {
+                state.last_wanted = state.last_begun + 1;
+                wanted = Some(state.last_wanted);
+            }
             wanted.is_some()
         });
         let Some(wanted) = wanted else {

@@ -40,6 +40,9 @@ pub struct Settings {
     /// How long a protected request waits for an address that is up, from its arrival. It applies
     /// only with `health_uri`.
     pub try_duration: Duration,
+    /// Whether each new connection to a host name waits for a DNS lookup that lists its address.
+    /// Otherwise, only those after a failed connect do.
+    pub confirms_every_address: bool,
 }
 
 /// The value of `upstream.health_uri`.

@@ -39,6 +39,7 @@ pub(crate) fn settings(target: Target) -> Settings {
         forwarded: ForwardedStyle::None,
         health_uri: None,
         try_duration: Duration::from_secs(8),
+        confirms_every_address: false,
     }
 }
 

@@ -69,6 +69,7 @@ pub(super) fn resolve(
         forwarded: section.forwarded.value,
         health_uri: health_uri.value.clone(),
         try_duration: section.try_duration.value.0,
+        confirms_every_address: false,
     })
 }
 

@@ -217,7 +217,7 @@ fn reload_remembers_a_failed_connect() {
 }
 
 #[test]
-fn neighbour_of_a_lookup_service_gets_no_probe_even_after_a_reload() {
+fn neighbour_of_a_lookup_service_gets_no_probe_although_no_connect_has_failed() {
     let service = Site::new();
     service.neighbour.set_script(Script::on_request(not_found));
     service.api.set_script(Script::on_request(|exchange| {
@@ -238,9 +238,7 @@ fn neighbour_of_a_lookup_service_gets_no_probe_even_after_a_reload() {
         ))
         .start();
     assert_eq!(proxy.send(&Req::pay("k1")).status, 502);
-    assert_eq!(proxy.send(&Req::pay("k1")).status, 409);
 
-    proxy.reload(&proxy.config).unwrap();
     let _hosts = service.swap();
     proxy
         .send_until_not(&Req::pay("k1"), "outcome-unknown")
