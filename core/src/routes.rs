@@ -31,6 +31,7 @@ pub use host::HostPattern;
 use http::Method;
 pub use lost_protection::LostProtection;
 pub use path::canonical;
+use route::AMBIGUOUS_PATH;
 pub use route::{Matcher, OwnFields, Route};
 use template::Case;
 pub use template::PathTemplate;
@@ -105,6 +106,13 @@ impl<'t> Routed<'t> {
             Ordering::Equal => self.possible_routes().iter().any(wins_tie),
             Ordering::Less => false,
         }
+    }
+
+    /// Returns whether this reading protects a request that `other` enforces on another route.
+    fn takes_enforced_request(&self, other: &Self) -> bool {
+        matches!(self.admission, Admission::Protect(_))
+            && other.protection() == Protection::Enforced
+            && !Arc::ptr_eq(self.route, other.route)
     }
 
     fn protection(&self) -> Protection {
@@ -244,6 +252,7 @@ impl RouteTable {
     ///
     /// `/orders/a%2Fb` therefore gets `/orders/{id}` instead of `/{*rest}`. Specificity alone must
     /// not decide, because `/news/..%2Fhook` would then escape from `/hook` to `/news/{id}`.
+    /// A request that would escape like that from an enforcing fallback is refused.
     pub fn admit(&self, head: &RequestHead<'_>, body: Option<&Fields<'_>>) -> Routed<'_> {
         let separated = self.admit_with_path(&canonical(head.target), head, body);
         let Some(other_path) = path::canonical_with_encoded_slashes(head.target) else {
@@ -251,11 +260,15 @@ impl RouteTable {
         };
 
         let in_segment = self.admit_with_path(&other_path, head, body);
-        if in_segment.wins_over(&separated) {
-            in_segment
-        } else {
-            separated
+        if !in_segment.wins_over(&separated) {
+            return separated;
         }
+
+        // With a dot segment, the other reading can be any path, which would lose its own settings.
+        if in_segment.takes_enforced_request(&separated) && path::has_dot_segment(head.target) {
+            return Routed::new(in_segment.route, Admission::Reject(AMBIGUOUS_PATH));
+        }
+        in_segment
     }
 
     /// Selects a route for one interpretation of the request's path, and admits the request on it.

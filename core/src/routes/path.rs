@@ -61,9 +61,14 @@ pub(super) fn is_ambiguous(path: &str) -> bool {
         return false;
     }
 
-    let decoded = decode(path, EncodedSlash::Keep);
+    decode(path, EncodedSlash::Keep).contains("%2F") || has_dot_segment(path)
+}
+
+/// Returns whether `path` has a dot segment in any spelling, if `%2F` is a separator.
+pub(super) fn has_dot_segment(path: &str) -> bool {
+    let decoded = decode(without_query(path), EncodedSlash::Decode);
     let mut segments = decoded.split('/').map(without_parameters);
-    decoded.contains("%2F") || segments.any(|segment| matches!(segment, "." | ".."))
+    segments.any(|segment| matches!(segment, "." | ".."))
 }
 
 fn without_query(path: &str) -> &str {

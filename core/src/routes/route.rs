@@ -18,7 +18,7 @@ use crate::idempotency::{
     protocol::decide,
 };
 
-const AMBIGUOUS_PATH: Rejection = Rejection::RequestInvalid(InvalidRequest::Http(
+pub(super) const AMBIGUOUS_PATH: Rejection = Rejection::RequestInvalid(InvalidRequest::Http(
     "the path must not contain a dot segment or %2F",
 ));
 

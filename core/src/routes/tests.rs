@@ -461,6 +461,33 @@ fn encoded_slash_goes_to_the_route_that_protects_more() {
 }
 
 #[test]
+fn dot_segment_is_refused_only_if_it_leaves_another_enforcing_route() {
+    let mut headers = HeaderMap::new();
+    headers.insert("idempotency-key", HeaderValue::from_static("k1"));
+
+    for (target, defaults_mode, expected) in [
+        ("/news/..%2Fpay", Mode::Enforce, true),
+        ("/news/%2e%2e%2fpay", Mode::Enforce, true),
+        ("/news/..%2Fpay", Mode::Shadow, false),
+        ("/news/..a%2Fpay?next=/../", Mode::Enforce, false),
+        ("/other/..%2Fpay", Mode::Enforce, false),
+    ] {
+        let mut table = table(vec![route("news", "/news/{id}", POST)]);
+        Arc::make_mut(&mut table.defaults).policy.mode = defaults_mode;
+        let head = RequestHead {
+            method: &Method::POST,
+            authority: "a",
+            target,
+            headers: &headers,
+        };
+
+        let is_refused = matches!(table.admit(&head, None).admission, Admission::Reject(_));
+
+        assert_eq!(is_refused, expected, "{target} {defaults_mode:?}");
+    }
+}
+
+#[test]
 fn between_equals_an_encoded_slash_is_a_separator_unless_that_route_is_a_fallback() {
     for mode in [Mode::Off, Mode::Shadow, Mode::Enforce] {
         for (target, templates, expected) in [

@@ -150,6 +150,24 @@ fn more_specific_route_does_not_take_a_request_from_a_webhook() {
 }
 
 #[test]
+fn dot_segment_escapes_neither_a_wildcard_nor_the_defaults() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream)
+        .route("name = 'news'\npath = '/news/{id}'\nscope = []")
+        .route("name = 'hooks'\npath = '/hooks/{*rest}'\nkey.per_path = true")
+        .route("name = 'github'\npath = '/hooks/github/{repo}'")
+        .start();
+
+    for path in ["/news/..%2Fpayments", "/hooks/github/..%2Fstripe"] {
+        proxy
+            .send(&Req::post(path).auth("a").key("k1"))
+            .assert_problem(400, "request-invalid", "not-executed");
+    }
+
+    assert_eq!(upstream.executions_total(), 0);
+}
+
+#[test]
 fn proxy_and_explain_take_the_same_reading() {
     const JSON: &str = r#"{"op":"pay"}"#;
     const IN_BODY: &str = "key.sources = ['json:/id']";
