@@ -3,9 +3,10 @@
 use std::{convert::Infallible, sync::Arc};
 
 use futures_util::FutureExt;
-use http::{HeaderMap, Request, Response, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
 use hyper::{body::Incoming, server::conn::http2, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use oncegate_core::idempotency::identity::caller::all_cookies;
 use tokio::sync::Notify;
 
 use super::{Connection, Io};
@@ -82,9 +83,15 @@ impl Connection<'_> {
 
     fn start_stream(
         &self,
-        request: Request<Incoming>,
+        mut request: Request<Incoming>,
     ) -> impl Future<Output = Result<Response<Body>, Infallible>> + Send + use<> {
-        if has_too_many(request.headers()) {
+        if request.headers().len() > MAX_HEADERS
+            && let Some(joined) = with_joined_cookies(request.headers())
+        {
+            *request.headers_mut() = joined;
+        }
+
+        if request.headers().len() > MAX_HEADERS {
             self.record_unparsable("too many headers");
             return reject_headers().left_future();
         }
@@ -98,8 +105,33 @@ async fn reject_headers() -> Result<Response<Body>, Infallible> {
     Ok(response)
 }
 
-/// `Cookie` counts once, because browsers send each cookie as its own field (RFC 9113 §8.2.3).
-fn has_too_many(headers: &HeaderMap) -> bool {
-    let further_cookies = || headers.get_all(header::COOKIE).iter().skip(1).count();
-    headers.len() > MAX_HEADERS && headers.len() - further_cookies() > MAX_HEADERS
+/// Returns `headers` with one `Cookie` field, or `None` if they have none. Browsers send each
+/// cookie as its own field (RFC 9113 §8.2.3). The map is new, because the old one would not shrink.
+fn with_joined_cookies(headers: &HeaderMap) -> Option<HeaderMap> {
+    let cookies = HeaderValue::from_bytes(&all_cookies(headers)?).ok()?;
+
+    let mut joined = HeaderMap::new();
+    joined.insert(header::COOKIE, cookies);
+    for (name, value) in headers.iter().filter(|(name, _)| *name != header::COOKIE) {
+        joined.try_append(name, value.clone()).ok()?;
+    }
+    Some(joined)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cookies_are_kept_as_one_field() {
+        let mut headers = HeaderMap::new();
+        for (name, value) in [("cookie", "a=1"), ("accept", "*/*"), ("cookie", "b=2")] {
+            headers.append(name, HeaderValue::from_static(value));
+        }
+
+        let joined = with_joined_cookies(&headers).unwrap();
+
+        assert_eq!(joined.len(), 2);
+        assert_eq!(joined["cookie"], "a=1; b=2");
+    }
 }

@@ -28,18 +28,18 @@ use std::{fmt, str::FromStr};
 use hex::FromHex;
 use http::{HeaderMap, HeaderName, header};
 
+pub(super) use self::headers::compared_values;
 pub(crate) use self::headers::is_caller_header;
-pub(super) use self::{credential::all_cookies, headers::compared_values};
+use self::{
+    credential::{Credential, ScopeValue, scope_values},
+    jwt::{Issuer, stable_issuer},
+};
 pub use self::{
-    credential::bearer_token,
+    credential::{all_cookies, bearer_token},
     header_names::{is_client_header, is_credential_header, is_csrf_header, is_tool_header},
     headers::{compared_headers, credential_headers, with_query_credentials},
     trusted_headers::{PeerTrust, strip_untrusted_headers},
     verified::{ClaimValue, ClientCertificate, UpstreamIdentity, VerifiedIdentity, VerifiedToken},
-};
-use self::{
-    credential::{Credential, ScopeValue, scope_values},
-    jwt::{Issuer, stable_issuer},
 };
 use super::{digest::Digest, key::IdempotencyKey, keyring::HashKey};
 use crate::idempotency::policy::{Anonymous, ForwardAuth, ScopeRules, ScopeSource, Uniqueness};

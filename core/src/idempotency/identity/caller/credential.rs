@@ -274,7 +274,7 @@ pub(super) fn single_cookie<'a>(
 }
 
 /// Joins all `Cookie` headers into one value, because HTTP/2 clients may split them.
-pub(crate) fn all_cookies(headers: &HeaderMap) -> Option<Cow<'_, [u8]>> {
+pub fn all_cookies(headers: &HeaderMap) -> Option<Cow<'_, [u8]>> {
     let mut lines = headers
         .get_all(header::COOKIE)
         .iter()
@@ -283,7 +283,7 @@ pub(crate) fn all_cookies(headers: &HeaderMap) -> Option<Cow<'_, [u8]>> {
 
     let mut joined = Cow::Borrowed(first);
     for line in lines {
-        joined = Cow::Owned([&joined, &b"; "[..], line].concat());
+        joined.to_mut().extend(b"; ".iter().chain(line));
     }
     Some(joined)
 }
