@@ -124,10 +124,14 @@ impl AuthResponse {
 pub(super) fn is_login_redirect(head: &response::Parts, endpoint: &AuthorizeRequest) -> bool {
     match head.status {
         StatusCode::FOUND | StatusCode::SEE_OTHER => true,
-        StatusCode::TEMPORARY_REDIRECT => redirect_target(head, endpoint)
-            .is_some_and(|target| canonical(target.path()) != canonical(endpoint.target.path())),
+        StatusCode::TEMPORARY_REDIRECT => leads_to_another_path(head, endpoint),
         _ => false,
     }
+}
+
+pub(super) fn leads_to_another_path(head: &response::Parts, endpoint: &AuthorizeRequest) -> bool {
+    redirect_target(head, endpoint)
+        .is_some_and(|target| canonical(target.path()) != canonical(endpoint.target.path()))
 }
 
 /// Resolves `Location` against the path of `endpoint` (RFC 9110 §10.2.2), on an invented host.

@@ -231,6 +231,9 @@ pub(crate) async fn look_up_stranger(
             // Rails refuses an unknown `Host` with such a page, as Django does with 400.
             403 if authority.is_empty() && is_html(&head) => false,
             403 => true,
+            // Any path may get an empty page, or a redirect that corrects its host or its slash.
+            200..=299 if body.is_empty() && is_html(&head) => false,
+            300..=399 if !auth_request::leads_to_another_path(&head, endpoint) => false,
             _ => routes
                 .iter()
                 .any(|settings| logged_out_cause(&head, &body, settings).is_some()),

@@ -451,6 +451,26 @@ fn doctor_fails_if_an_invented_credential_gets_an_id() {
 }
 
 #[test]
+fn doctor_warns_about_an_answer_that_any_path_may_get() {
+    for (status, header, verdict) in [
+        (302, ("Location", "/login"), "ok"),
+        (302, ("Location", "https://www.shop.test/me"), "warn"),
+        (302, ("Location", "/me/"), "warn"),
+        (200, ("Content-Type", "text/html"), "warn"),
+    ] {
+        let upstream = Upstream::start(Script::on_request(move |exchange| {
+            exchange.respond(status, &[header], b"");
+        }));
+        let config = forward_auth_proxy(&upstream, JSON_ID);
+        config.write();
+
+        let (_, rows) = doctor(&config.file());
+
+        assert_eq!(check_status(&rows, "forward-auth"), verdict, "{header:?}");
+    }
+}
+
+#[test]
 fn doctor_sends_the_host_of_health_uri() {
     // Django refuses an unknown host with 400, and Rails with 403.
     for (unknown_host, lookup, verdict) in [(400, 404, "warn"), (400, 401, "ok"), (403, 403, "ok")]
