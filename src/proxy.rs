@@ -30,7 +30,7 @@ use std::{
 use arc_swap::ArcSwap;
 use oncegate_core::{
     idempotency::{
-        ClaimRequest, HashKey, IdempotencyKey, RouteName,
+        ClaimRequest, HashKey, IdempotencyKey, RouteName, WallMillis,
         identity::parts::{ComparedParts, PartsKey},
     },
     routes::{Route, RouteTable},
@@ -158,6 +158,7 @@ pub struct ConfigSnapshot {
     identities: protect::forward_auth::IdentityCache,
     /// Limits the warning about forwarding headers from an untrusted peer to once per snapshot.
     untrusted_peer_warning: Once,
+    loaded_at: WallMillis,
 }
 
 impl ConfigSnapshot {
@@ -192,6 +193,7 @@ impl ConfigSnapshot {
             tracer,
             identities: protect::forward_auth::IdentityCache::default(),
             untrusted_peer_warning: Once::new(),
+            loaded_at: timestamp::now(),
             route_metrics,
             observations,
             recent_answers,

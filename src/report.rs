@@ -45,12 +45,19 @@ pub(crate) struct Checks {
     pub(crate) notes: Vec<Notice>,
 }
 
-/// A fault that is known to exist now, whether or not a request has met it.
+/// A fault that a check has found, whether or not a request has met it.
 #[derive(Debug)]
 pub(crate) struct Condition {
     pub(crate) fault: Fault,
+    /// [`Severity::Note`] once the check passes again.
     pub(crate) severity: Severity,
     pub(crate) detail: Option<String>,
+}
+
+impl Condition {
+    pub(crate) fn is_current(&self) -> bool {
+        self.severity > Severity::Note
+    }
 }
 
 /// The report on one instance. `docs/reference/report.md` describes each member.

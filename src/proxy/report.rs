@@ -23,8 +23,8 @@ use super::{ConfigSnapshot, Proxy};
 use crate::{
     fault::Fault,
     report::{
-        ALL_OFF, ALL_OFF_REMEDY, Card, Checks, Condition, Kind, Notice, Recovery, Report,
-        RouteReport, Severity, Summary, requests,
+        ALL_OFF, ALL_OFF_REMEDY, Card, Checks, Condition, Kind, Notice, RECENT_MINUTES, Recovery,
+        Report, RouteReport, Severity, Summary, requests,
     },
     runtime::{boot_time::BootTime, descriptors},
     telemetry::timestamp,
@@ -62,6 +62,7 @@ impl Proxy {
             traffic: &traffic,
             routes: &routes,
             checks: &checks,
+            routes_loaded_at: config.loaded_at,
             now,
         };
         let troubles = parties.troubles();
@@ -115,6 +116,8 @@ impl Proxy {
             checks.notes.extend(failed.map(|result| {
                 Notice::new(Kind::HealthCheck, result.to_string()).remedy(result.answer.remedy())
             }));
+            let past = availability.time_since_outage().and_then(past_outage);
+            checks.conditions.extend(past);
             return;
         }
 
@@ -262,6 +265,18 @@ fn add_outage(checks: &mut Checks, message: String) {
         severity: Severity::Problem,
         detail: Some(message),
     });
+}
+
+/// Requests wait for a short outage to end, so there may be no failed answer that shows it.
+fn past_outage(age: Duration) -> Option<Condition> {
+    let is_recent = age < Duration::from_mins(RECENT_MINUTES as u64);
+    let age = wording::duration_text(age);
+
+    is_recent.then(|| Condition {
+        fault: Fault::ApiUnreachable,
+        severity: Severity::Note,
+        detail: Some(format!("its health check failed until {age} ago")),
+    })
 }
 
 /// Returns whether a route has counted no request since the start.

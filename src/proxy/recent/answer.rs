@@ -121,6 +121,22 @@ impl Answer {
             && !self.is(IdempotencyStatus::Unknown)
     }
 
+    /// Returns whether the request was turned away for what its client sent, such as a missing key
+    /// or an invented credential.
+    pub(crate) fn is_rejection(&self) -> bool {
+        match self.fault() {
+            Some(fault) => fault.party() == Party::Clients,
+            None => self.is_refusal() && !self.is(IdempotencyStatus::Executed),
+        }
+    }
+
+    /// Returns whether this is the API's answer to a request that was not meant to be protected.
+    pub(crate) fn is_forwarded_as_configured(&self) -> bool {
+        self.is(IdempotencyStatus::Unprotected)
+            && self.problem.is_none()
+            && self.cause.is_none_or(|cause| cause.fault.is_none())
+    }
+
     pub(crate) fn class(&self) -> AnswerClass {
         if self.is(IdempotencyStatus::Unknown) || self.problem == Some(ProblemType::OutcomeUnknown)
         {

@@ -2,10 +2,11 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    mem,
     time::Duration,
 };
 
-use oncegate_core::idempotency::{RouteName, WallMillis};
+use oncegate_core::idempotency::{RouteName, WallMillis, policy::Mode};
 
 use super::{traffic::Traffic, wording};
 use crate::{
@@ -38,6 +39,8 @@ pub(super) struct Evidence<'a> {
     phrases: BTreeSet<&'static str>,
     /// For [`Fault::Unrouted`], the routes for which the requests may have been meant.
     unused_routes: Vec<&'a str>,
+    /// For [`Fault::Unrouted`], whether the routes have been reloaded since its latest request.
+    has_new_routes: bool,
 }
 
 /// The requests that had one fault.
@@ -55,13 +58,42 @@ struct Affected<'a> {
 #[derive(Default)]
 struct Results {
     all: Tally,
+    /// All except the rejections, of which any stranger can cause enough to hide an outage.
+    accepted: Tally,
     successes: Tally,
     faults: BTreeMap<Fault, Tally>,
+}
+
+impl Results {
+    /// Faults that differ only in their status count together.
+    fn is_frequent(&self, fault: Fault) -> bool {
+        let failed: Tally = self
+            .faults
+            .iter()
+            .filter(|(other, _)| mem::discriminant(*other) == mem::discriminant(&fault))
+            .map(|(_, tally)| *tally)
+            .sum();
+        let all = match fault.party() {
+            Party::Clients => self.all,
+            Party::Oncegate | Party::Store | Party::Api => self.accepted,
+        };
+
+        let minutes = failed.by_minute.into_iter().zip(all.by_minute);
+        let deciding = minutes
+            .rev()
+            .filter(|&(_, all)| all > 0)
+            .take(DECIDING_MINUTES);
+        let failed: u64 = deciding.clone().map(|(failed, _)| failed).sum();
+        let all: u64 = deciding.map(|(_, all)| all).sum();
+
+        failed * FREQUENT_ONE_IN >= all
+    }
 }
 
 pub(super) fn collect<'a>(
     routes: &[Traffic<'a>],
     conditions: &'a [Condition],
+    routes_loaded_at: WallMillis,
 ) -> BTreeMap<Fault, Evidence<'a>> {
     let mut faults = Faults::default();
     for condition in conditions {
@@ -76,6 +108,7 @@ pub(super) fn collect<'a>(
     if let Some(unrouted) = faults.get_mut(&Fault::Unrouted) {
         let unused = routes.iter().filter(|route| route.is_unused);
         unrouted.unused_routes = unused.map(|route| route.route).collect();
+        unrouted.has_new_routes = routes_loaded_at > unrouted.answers.tally.last_at;
     }
     faults.retain(|fault, evidence| {
         fault.party() != Party::Clients || evidence.affected().tally.count() >= MIN_CLIENT_ANSWERS
@@ -94,6 +127,11 @@ impl<'a> Faults<'a> {
     fn add_answers(&mut self, traffic: &Traffic<'a>) {
         let mut results = Results::default();
         for &(answer, tally) in &traffic.answers {
+            // A stranger can choose such an answer, and it says nothing about protected requests.
+            if traffic.mode != Mode::Shadow && answer.is_forwarded_as_configured() {
+                continue;
+            }
+
             match answer.fault() {
                 Some(fault) => {
                     *results.faults.entry(fault).or_default() += tally;
@@ -107,11 +145,15 @@ impl<'a> Faults<'a> {
                 None if answer.is_success() && !answer.repeat => results.successes += tally,
                 None => {}
             }
+
             results.all += tally;
+            if !answer.is_rejection() {
+                results.accepted += tally;
+            }
         }
 
-        for (&fault, &tally) in &results.faults {
-            self.of(fault).answers.add(traffic.route, tally, &results);
+        for &fault in results.faults.keys() {
+            self.of(fault).answers.add(traffic.route, fault, &results);
         }
     }
 
@@ -127,27 +169,20 @@ impl<'a> Faults<'a> {
                 }
             }
             results.all += tally;
+            results.accepted += tally;
         }
 
-        for (&fault, &tally) in &results.faults {
-            self.of(fault).skipped.add(traffic.route, tally, &results);
+        for &fault in results.faults.keys() {
+            self.of(fault).skipped.add(traffic.route, fault, &results);
         }
     }
 }
 
 impl<'a> Affected<'a> {
-    fn add(&mut self, route: &'a str, tally: Tally, results: &Results) {
-        let minutes = tally.by_minute.into_iter().zip(results.all.by_minute);
-        let deciding = minutes
-            .rev()
-            .filter(|&(_, all)| all > 0)
-            .take(DECIDING_MINUTES);
-        let failed: u64 = deciding.clone().map(|(failed, _)| failed).sum();
-        let all: u64 = deciding.map(|(_, all)| all).sum();
-
-        self.tally += tally;
+    fn add(&mut self, route: &'a str, fault: Fault, results: &Results) {
+        self.tally += results.faults[&fault];
         self.routes.push(route);
-        self.is_frequent |= failed * FREQUENT_ONE_IN >= all;
+        self.is_frequent |= results.is_frequent(fault);
         self.last_success = self.last_success.max(results.successes.last_at);
     }
 }
@@ -178,10 +213,14 @@ impl Evidence<'_> {
     pub(super) fn urgency(&self, trouble: &Trouble) -> impl Ord + use<> {
         (
             trouble.severity,
-            self.condition.is_some(),
+            self.has_current_condition(),
             !trouble.has_ended,
             trouble.count,
         )
+    }
+
+    fn has_current_condition(&self) -> bool {
+        self.condition.is_some_and(Condition::is_current)
     }
 
     fn has_answers(&self) -> bool {
@@ -203,11 +242,11 @@ impl Evidence<'_> {
             last_success,
             ..
         } = self.affected();
-        if self.condition.is_some()
-            || fault == Fault::Unrouted
-            || now.since(tally.last_at) < QUIET_PERIOD
-        {
+        if self.has_current_condition() || now.since(tally.last_at) < QUIET_PERIOD {
             return false;
+        }
+        if fault == Fault::Unrouted {
+            return self.has_new_routes;
         }
 
         // These have a condition for as long as they affect clients, so no success is needed.
@@ -295,7 +334,7 @@ impl Evidence<'_> {
 
 #[cfg(test)]
 mod tests {
-    use IdempotencyStatus::{Executed, NotExecuted, Replayed};
+    use IdempotencyStatus::{Executed, NotExecuted, Released, Replayed, Unprotected};
 
     use super::*;
     use crate::proxy::{
@@ -305,7 +344,7 @@ mod tests {
     };
 
     fn only_trouble(routes: &[Traffic<'_>]) -> Option<Trouble> {
-        let mut faults = collect(routes, &[]);
+        let mut faults = collect(routes, &[], ago(900));
         let (fault, evidence) = faults.pop_first()?;
         assert!(faults.is_empty());
         Some(evidence.to_trouble(fault, "", NOW))
@@ -352,6 +391,59 @@ mod tests {
             assert_eq!(trouble.has_ended, expected, "{age} {outcome:?}");
             assert_eq!(trouble.severity == Severity::Note, expected);
         }
+    }
+
+    #[test]
+    fn strangers_can_neither_hide_nor_end_an_outage() {
+        for flood in [
+            refusal(400, ProblemType::KeyMissing),
+            answer(401, NotExecuted),
+            answer(401, Released),
+            answer(200, Unprotected),
+        ] {
+            let routes = [route(&[
+                (6, answer(500, Executed), ago(20)),
+                (1000, flood, ago(1)),
+            ])];
+
+            let (fault, evidence) = collect(&routes, &[], NOW).pop_last().unwrap();
+            let trouble = evidence.to_trouble(fault, "", NOW);
+
+            assert_eq!(trouble.party, Party::Api);
+            assert_eq!(trouble.severity, Severity::Problem, "{flood:?}");
+        }
+    }
+
+    #[test]
+    fn error_of_an_unprotected_request_is_a_trouble_only_in_shadow_mode() {
+        for (mode, expected) in [
+            (Mode::Off, false),
+            (Mode::Enforce, false),
+            (Mode::Shadow, true),
+        ] {
+            let traffic = Traffic {
+                mode,
+                ..route(&[(1, answer(501, Unprotected), ago(1))])
+            };
+
+            assert_eq!(only_trouble(&[traffic]).is_some(), expected, "{mode:?}");
+        }
+    }
+
+    #[test]
+    fn statuses_of_one_fault_count_together() {
+        let routes = [route(&[
+            (8, answer(201, Executed), ago(9)),
+            (1, answer(502, NotExecuted), ago(1)),
+            (1, answer(504, NotExecuted), ago(1)),
+        ])];
+
+        let faults = collect(&routes, &[], NOW);
+
+        let severities = faults
+            .iter()
+            .map(|(fault, evidence)| evidence.severity(*fault));
+        assert_eq!(Vec::from_iter(severities), [Severity::Problem; 2]);
     }
 
     #[test]

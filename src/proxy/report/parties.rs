@@ -17,14 +17,18 @@ pub(super) struct Parties<'a> {
     pub(super) traffic: &'a [Traffic<'a>],
     pub(super) routes: &'a [RouteReport],
     pub(super) checks: &'a Checks,
+    pub(super) routes_loaded_at: WallMillis,
     pub(super) now: WallMillis,
 }
 
 impl Parties<'_> {
     /// Returns the troubles of all parties, with the most urgent first.
     pub(super) fn troubles(&self) -> Vec<Trouble> {
+        let faults =
+            evidence::collect(self.traffic, &self.checks.conditions, self.routes_loaded_at);
+
         let mut ranked = Vec::new();
-        for (fault, evidence) in evidence::collect(self.traffic, &self.checks.conditions) {
+        for (fault, evidence) in faults {
             let trouble = evidence.to_trouble(fault, self.name(fault.party()), self.now);
             ranked.push((evidence.urgency(&trouble), trouble));
         }

@@ -30,7 +30,10 @@ pub(super) fn title(fault: Fault, has_ended: bool) -> String {
         Fault::UploadStalled => format!("uploads {are} too slow"),
         Fault::TooManyNewKeys => format!("new keys {are} sent too quickly"),
 
-        Fault::Unrouted => "requests had a key, and no route protects their path".to_owned(),
+        Fault::Unrouted => {
+            let protects = tense("protects", "protected");
+            format!("requests had a key, and no route {protects} their path")
+        }
         Fault::LookupMisconfigured(status) if status.is_success() => {
             format!("the configured lookup {finds} no ID")
         }
@@ -123,8 +126,8 @@ pub(super) fn remedy(fault: Fault) -> &'static str {
             "check the store's disk and load, and run `oncegate doctor`"
         }
         Fault::StoreFilling | Fault::StoreFull => {
-            "raise its limit (`CONFIG SET maxmemory` for Redis, or `store.max_size`), or add disk \
-             space; keep its records"
+            "for Redis, raise `maxmemory` with `CONFIG SET` and in its configuration; otherwise, \
+             raise `store.max_size` or add disk space"
         }
         Fault::StoreSuspended | Fault::StoreError => {
             "run `oncegate doctor`, and see docs/troubleshooting.md#store-unavailable"

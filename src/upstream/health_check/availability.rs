@@ -42,6 +42,8 @@ struct State {
     turn: usize,
     times_down: u64,
     outage: Option<Outage>,
+    /// When a check last left no address up.
+    last_all_down: Option<Instant>,
     queue: Queue,
 }
 
@@ -56,6 +58,11 @@ enum Next {
 impl Availability {
     pub(crate) fn is_outage(&self) -> bool {
         self.state.lock().outage.is_some()
+    }
+
+    /// Returns the time since the latest failed check of an outage.
+    pub(crate) fn time_since_outage(&self) -> Option<Duration> {
+        self.state.lock().last_all_down.map(|time| time.elapsed())
     }
 
     /// Returns whether `endpoint` is up. So is one that nothing checks.
@@ -144,6 +151,11 @@ impl Availability {
                 state.times_down += 1;
             } else if is_success && address.passing_for() >= CHECK_WORKS_AFTER {
                 state.end_overruling();
+            }
+
+            // An API that starts after oncegate has not gone down.
+            if state.times_down > 0 && state.up().next().is_none() {
+                state.last_all_down = Some(Instant::now());
             }
         });
     }

@@ -127,6 +127,22 @@ fn outage_that_has_ended_is_a_note_in_the_past_tense() {
 }
 
 #[test]
+fn outage_that_no_request_has_met_is_still_a_note() {
+    let upstream = Upstream::start(answering(200, 201));
+    let proxy = shop(&upstream)
+        .set("upstream", "health_uri = '/health'")
+        .start();
+    proxy.send(&post("pay")).assert_executed(201);
+
+    upstream.stop();
+    wait_for_troubles(&proxy, &["problem 0 API: unreachable"]);
+    upstream.restart();
+
+    let summary = wait_for_troubles(&proxy, &["note 0 API: was unreachable"]);
+    assert!(first_detail(&summary).ends_with(" ago"), "{summary}");
+}
+
+#[test]
 fn hang_stays_the_apis_when_its_connections_are_used_up() {
     let (upstream, latch) = Upstream::with_latch();
     let proxy = Proxy::builder(&upstream)
@@ -187,6 +203,24 @@ fn key_on_a_path_without_a_route_is_a_warning_while_a_route_is_unused() {
     proxy.send(&post("pay")).assert_executed(201);
     wait_for_troubles(&proxy, &[&format!("note {trouble}")]);
     assert_eq!(upstream.executions_total(), 6);
+}
+
+#[test]
+fn key_on_a_path_without_a_route_is_past_once_a_reload_has_stopped_it() {
+    let upstream = Upstream::start(answering(200, 201));
+    let config = shop(&upstream);
+    let proxy = config.start();
+    let trouble = "1 oncegate: requests had a key, and no route";
+
+    proxy.send(&post("api/pay"));
+    wait_for_troubles(&proxy, &[&format!("warning {trouble} protects their path")]);
+
+    let corrected = config.route("name = 'api'\npath = '/api/pay'");
+    proxy.reload(&corrected).unwrap();
+    proxy.send(&post("api/pay")).assert_executed(201);
+
+    wait_for_troubles(&proxy, &[&format!("note {trouble} protected their path")]);
+    assert_eq!(upstream.executions_total(), 2);
 }
 
 #[test]
