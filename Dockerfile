@@ -7,8 +7,8 @@
 # `oncegate --help` lists the environment variables. For routes and other settings, also mount a directory that contains
 # your oncegate.toml at /etc/oncegate.
 #
-# This compiles without profile-guided optimization. `docker/release --image NAME` packages an optimized binary instead,
-# by naming an image whose /out directory was written by `docker/layout`:
+# This compiles without profile-guided optimization. `packaging/release --image NAME` packages an optimized binary instead,
+# by naming an image whose /out directory was written by `packaging/layout`:
 #
 #   docker build -t oncegate --build-arg PROGRAM=that-image .
 
@@ -40,9 +40,9 @@ RUN mkdir src core/src \
 ARG ONCEGATE_COMMIT=unknown
 COPY core core
 COPY src src
-COPY docker/layout docker/layout
+COPY packaging/layout packaging/layout
 RUN cargo build --release --locked --features otlp \
-    && docker/layout target/release/oncegate /out
+    && packaging/layout target/release/oncegate /out
 
 FROM ${PROGRAM} AS program
 

@@ -30,7 +30,7 @@ jobs:
           version=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
           rustup toolchain install "$version" --profile minimal
           rustup default "$version"
-      - run: docker/release --install --image "oncegate:$ARCH"
+      - run: packaging/release --install --image "oncegate:$ARCH"
       - name: Test the binary, the packages and the image
         run: |
           ONCEGATE_TEST_BINARY=target/dist/oncegate cargo test --locked --features otlp --test it

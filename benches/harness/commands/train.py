@@ -1,4 +1,4 @@
-"""Sends typical load to an instrumented binary, so that docker/release can optimize it.
+"""Sends typical load to an instrumented binary, so that packaging/release can optimize it.
 
 Takes about two minutes.
 """

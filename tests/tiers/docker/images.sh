@@ -142,7 +142,7 @@ import_rust_toolchain() {
 package_binary() {
     install -m 755 "$1" "$folder/oncegate"
     strip "$folder/oncegate"
-    "$folder/clone/docker/layout" "$folder/oncegate" "$folder/root/out"
+    "$folder/clone/packaging/layout" "$folder/oncegate" "$folder/root/out"
     import oncegate-program "$folder/root"
 
     build --quiet -t oncegate --build-arg PROGRAM=oncegate-program --build-arg "ONCEGATE_COMMIT=$commit" \

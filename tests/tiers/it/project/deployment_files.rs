@@ -69,11 +69,11 @@ fn pod_monitor_scrapes_the_admin_port_of_the_sidecar() {
     );
 }
 
-// ---- docker/oncegate.service
+// ---- packaging/oncegate.service
 
 /// Returns all values of `key` in the unit file, in order.
 fn unit_values(key: &str) -> Vec<String> {
-    let unit = read_repo_file("docker/oncegate.service");
+    let unit = read_repo_file("packaging/oncegate.service");
     unit.lines()
         .filter_map(|line| line.strip_prefix(key)?.strip_prefix('='))
         .map(str::to_owned)
@@ -112,7 +112,7 @@ fn unit_needs_only_systemd_239() {
          RestrictNamespaces RestrictRealtime RuntimeDirectory StartLimitIntervalSec StateDirectory \
          StateDirectoryMode SystemCallArchitectures SystemCallErrorNumber SystemCallFilter \
          TimeoutStopSec Type UMask User WantedBy Wants WatchdogSec WorkingDirectory";
-    let unit = read_repo_file("docker/oncegate.service").replace("\\\n", "");
+    let unit = read_repo_file("packaging/oncegate.service").replace("\\\n", "");
 
     for (key, _) in unit
         .lines()

@@ -72,12 +72,18 @@ fn release_builds_do_not_enable_failpoints() {
         "docs/guides/systemd.md".to_owned(),
         "config/sidecar.toml".to_owned(),
     ];
-    files.extend(["docker/layout", "docker/release", "docs/installation.md"].map(str::to_owned));
     files.extend(
-        ["yaml", "toml", "service"]
-            .iter()
-            .flat_map(|extension| list_files("docker", extension)),
+        [
+            "packaging/layout",
+            "packaging/release",
+            "docs/installation.md",
+        ]
+        .map(str::to_owned),
     );
+    files.extend(list_files("docker", "yaml"));
+    files.extend(list_files("docker", "toml"));
+    files.extend(list_files("packaging", "toml"));
+    files.extend(list_files("packaging", "service"));
     let mut builds = 0;
     for file in files {
         for line in read_repo_file(&file).lines() {
@@ -102,7 +108,7 @@ fn release_builds_do_not_enable_failpoints() {
         "one build of the dependencies, and one of oncegate"
     );
 
-    let release = read_repo_file("docker/release");
+    let release = read_repo_file("packaging/release");
     assert!(release.contains("options=(--release --locked --features otlp --bin oncegate)"));
     assert_eq!(release.matches("-features").count(), 1);
 }

@@ -1,5 +1,5 @@
 #!/bin/sh
-# The maintainer scripts of the .deb and the .rpm. docker/release appends a call to one of these functions.
+# The maintainer scripts of the .deb and the .rpm. packaging/release appends a call to one of these functions.
 # Nothing here deletes /var/lib/oncegate or its owner: without its records, oncegate would execute retries again.
 set -e
 
