@@ -27,7 +27,7 @@ services:
       POSTGRES_PASSWORD: "${POSTGRES_PASSWORD:?set it in docker/.env}"
       STORE_PASSWORD: "${STORE_PASSWORD:?set it in docker/.env}"
     volumes:
-      - ./create-role.sql:/docker-entrypoint-initdb.d/oncegate.sql:ro
+      - ../config/postgresql/create-role.sql:/docker-entrypoint-initdb.d/oncegate.sql:ro
       - postgres:/var/lib/postgresql
     networks: [store]
 networks:                     # Add no other service to these two.

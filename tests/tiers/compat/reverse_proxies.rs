@@ -68,7 +68,7 @@ impl ReverseProxy {
                 .iter()
                 .map(|url| url.replace("http://", "server "))
                 .collect();
-            let site = read_repo_file("config/nginx.conf")
+            let site = read_repo_file("config/nginx/nginx.conf")
                 .replace("127.0.0.1:9000", &address.to_string())
                 .replace("server 127.0.0.1:8000", &servers.join("; "));
             tools::nginx(dir, &site)
@@ -86,7 +86,7 @@ impl ReverseProxy {
     /// `application`.
     fn nginx_fastcgi(root: &Path, application: SocketAddr) -> Self {
         Self::start(|dir, address| {
-            let site = read_repo_file("config/nginx-fastcgi.conf")
+            let site = read_repo_file("config/nginx/nginx-fastcgi.conf")
                 .replace("127.0.0.1:9000", &address.to_string())
                 .replace("/var/www/html", root.to_str().unwrap())
                 .replace("unix:/run/php/php-fpm.sock", &application.to_string());
@@ -101,7 +101,7 @@ impl ReverseProxy {
                 .iter()
                 .enumerate()
                 .map(|(n, url)| url.replace("http://", &format!("server app{n} ")));
-            let config = read_repo_file("config/haproxy.cfg")
+            let config = read_repo_file("config/haproxy/haproxy.cfg")
                 .replace("127.0.0.1:9000", &address.to_string())
                 .replace(
                     "server app1 127.0.0.1:8000",
@@ -329,7 +329,7 @@ fn nginx_recipe_releases_the_key_at_its_own_limit() {
     let application = application();
     let nginx = ReverseProxy::start(|dir, address| {
         let limit = "limit_req_zone $server_port zone=all:1m rate=1r/m; limit_req zone=all;";
-        let site = read_repo_file("config/nginx.conf")
+        let site = read_repo_file("config/nginx/nginx.conf")
             .replace("127.0.0.1:9000", &address.to_string())
             .replace("127.0.0.1:8000", &application.address().to_string());
         tools::nginx(dir, &format!("{limit}\n{site}"))

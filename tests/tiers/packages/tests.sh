@@ -80,7 +80,7 @@ archive() {
 
     local file
     for file in LICENSE-{APACHE,MIT,THIRD-PARTY} SECURITY.md docs/installation.md \
-        packaging/oncegate.service docker/alerts.yaml docker/legacy_api.py \
+        packaging/oncegate.service config/prometheus/alerts.yaml docker/legacy_api.py \
         src/store/backend/postgres/schema.sql; do
         cmp "$folder/$file" "$file"
     done

@@ -20,7 +20,7 @@ from .clients import sleep_until
 GUNICORN = "gunicorn payments:wsgi --bind 127.0.0.1:{port} "
 UVICORN = "uvicorn payments:asgi --limit-concurrency 20 --lifespan off --no-access-log --port {port}"
 
-# Unlike config/nginx.conf, this does not tell oncegate whether a request has reached the API.
+# Unlike config/nginx/nginx.conf, this does not tell oncegate whether a request has reached the API.
 NGINX_SITE = """
   server {{
     listen 127.0.0.1:{port};

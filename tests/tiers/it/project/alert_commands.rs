@@ -37,8 +37,8 @@ fn quoted_commands_succeed_and_delete_no_record() {
     };
     send_all("executed");
 
-    let alerts =
-        read_repo_file("docker/alerts.yaml").replace("{{ $labels.route }}", "create payment");
+    let alerts = read_repo_file("config/prometheus/alerts.yaml")
+        .replace("{{ $labels.route }}", "create payment");
     let quotes = alerts
         .lines()
         .flat_map(|line| line.split('`').skip(1).step_by(2));

@@ -289,7 +289,8 @@ fn troubleshooting_has_a_section_for_each_problem_type() {
 #[test]
 fn each_alert_links_to_the_troubleshooting_section_that_explains_it() {
     let sections = troubleshooting_sections();
-    let rules: Value = serde_saphyr::from_str(&read_repo_file("docker/alerts.yaml")).unwrap();
+    let rules: Value =
+        serde_saphyr::from_str(&read_repo_file("config/prometheus/alerts.yaml")).unwrap();
     let mut alerts = BTreeSet::new();
     for rule in rules["groups"]
         .as_array()

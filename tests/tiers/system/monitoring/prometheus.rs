@@ -1,4 +1,4 @@
-//! Validates the Grafana dashboard and the alert rules in `docker/` with promtool and with a real
+//! Validates the Grafana dashboard and the alert rules in `config/` with promtool and with a real
 //! Prometheus that scrapes running instances.
 
 use std::{
@@ -20,9 +20,9 @@ use crate::support::{
     upstream::{Script, Upstream, refused_port},
 };
 
-const DASHBOARD: &str = "docker/grafana-dashboard.json";
-const ALERTS: &str = "docker/alerts.yaml";
-const ALERTS_TEST: &str = "docker/alerts_test.yaml";
+const DASHBOARD: &str = "config/grafana/dashboard.json";
+const ALERTS: &str = "config/prometheus/alerts.yaml";
+const ALERTS_TEST: &str = "config/prometheus/alerts_test.yaml";
 
 #[track_caller]
 fn promtool(args: &[&str]) -> String {

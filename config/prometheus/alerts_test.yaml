@@ -1,4 +1,4 @@
-# Unit tests for alerts.yaml. Run them with: promtool test rules docker/alerts_test.yaml
+# Unit tests for alerts.yaml. Run them with: promtool test rules config/prometheus/alerts_test.yaml
 rule_files:
   - alerts.yaml
 evaluation_interval: 1m
