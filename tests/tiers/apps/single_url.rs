@@ -146,7 +146,7 @@ fn every_soap_transfer_is_made_exactly_once() {
     let (service, port) = (Service::start("soap_bank"), ReservedPort::new());
     let mut lookup = tools::python();
     lookup
-        .arg(repo_root().join("docker/lookup_service.py"))
+        .arg(repo_root().join("docs/examples/lookup_service.py"))
         .arg(service.database());
     let _lookup = Server::start(lookup.arg(port.address.port().to_string()), port.address);
     let deployment = service.deploy("docs/guides/soap.md", port.address);

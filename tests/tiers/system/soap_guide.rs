@@ -15,7 +15,7 @@ use crate::support::{
     upstream::{Script, Upstream},
 };
 
-const SERVICE: &str = "docker/lookup_service.py";
+const SERVICE: &str = "docs/examples/lookup_service.py";
 
 fn key(number: u8) -> String {
     format!("8e03978e-40d5-43dd-bc93-6894a57f93{number:02}")
