@@ -57,6 +57,12 @@ jobs:
             "https://github.com/rhysd/actionlint/releases/download/v$VERSION/actionlint_${VERSION}_linux_amd64.tar.gz"
           echo "$SHA256  $archive" | sha256sum --check
           tar -xzf "$archive" -C /usr/local/bin actionlint
+      - name: Install micromamba, which installs Compose
+        if: matrix.part == 'docker'
+        uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
+        with:
+          init-shell: none
+          generate-run-shell: false
       - run: .ci/run ${{ matrix.part }}
 
   # The docker tier pulls no image, so only this job uses the real base images.
@@ -81,7 +87,7 @@ jobs:
           python3 docker/legacy_api.py &
           trap 'kill $!' EXIT
           export PATH="$PWD/target/debug:$PATH"
-          python3 tests/tiers/system/quick_start.py http://127.0.0.1:9000 127.0.0.1:8080 127.0.0.1:9180
+          python3 tests/tiers/system/quick_start.py
       - run: cargo test --locked --package oncegate-core
 
   site:

@@ -34,7 +34,7 @@ pub(crate) fn configuration(upstream: SocketAddr, store_url: &str) -> String {
     CONFIGURATION
         .replace("\nscope =", "\n# scope =")
         .replace("\nforward_auth =", "\n# forward_auth =")
-        .replace("0.0.0.0:8080", "127.0.0.1:0")
+        .replace("127.0.0.1:8080", "127.0.0.1:0")
         .replace("10.0.8.0/24", "127.0.0.1/32")
         .replace("127.0.0.1:9000", &upstream.to_string())
         .replace("[defaults]", "[defaults]\nlease = \"10m\"")

@@ -33,6 +33,7 @@ pub mod jwt;
 pub mod keys;
 pub mod metrics;
 pub mod outcomes;
+pub mod page;
 pub mod panics;
 pub mod port;
 pub mod postgres;

@@ -1,23 +1,18 @@
 """Runs the README's quick start in `sh`, and compares the output.
 
-Usage: quick_start.py API_URL PROXY_ADDRESS ADMIN_ADDRESS
-
 It needs a new example API, and `oncegate` on PATH. Unlike the Rust test helpers, it also runs on macOS.
 """
 
 import re
 import subprocess
-import sys
 import tempfile
 from pathlib import Path
 
-API_URL, PROXY, ADMIN = sys.argv[1:]
 README = (Path(__file__).resolve().parents[3] / "README.md").read_text(encoding="utf-8")
 
 
 def blocks(language):
     section = README.split("## Quick start")[1].split("\n## ")[0]
-    section = section.replace("http://127.0.0.1:9000", API_URL).replace("127.0.0.1:8080", PROXY)
     return re.findall(f"```{language}\n(.*?)\n```", section, re.DOTALL)
 
 
@@ -48,12 +43,12 @@ def follow(set_key):
 
 def main():
     start, set_key = blocks("sh")
-    command = start.replace("cargo run --", "oncegate").split() + ["--listen", PROXY, "--admin", ADMIN]
+    command = start.replace("cargo run --", "oncegate").split()
 
-    wait_for(f"{API_URL}/api/payments")
+    wait_for("http://127.0.0.1:9000/api/payments")
     with tempfile.TemporaryDirectory() as directory, subprocess.Popen(command, cwd=directory) as proxy:
         try:
-            wait_for(f"http://{ADMIN}/readyz")
+            wait_for("http://127.0.0.1:9180/readyz")
             follow(set_key)
         finally:
             proxy.terminate()

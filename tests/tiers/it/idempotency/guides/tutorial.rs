@@ -4,16 +4,14 @@ use std::fs;
 
 use crate::support::{
     client::Req,
+    page::Page,
     proxy::{Proxy, run_cli_in},
-    repo::code_blocks,
     report::wait_for_recent,
     upstream::{Script, Upstream},
 };
 
 fn printed_file() -> String {
-    let command = code_blocks("docs/tutorial.md", "sh").remove(0);
-    let (_, file) = command.split_once("<<'END'\n").unwrap();
-    file.strip_suffix("END\n").unwrap().to_owned()
+    Page::tutorial().configurations().remove(0)
 }
 
 fn without_lines(file: &str, starts: &[&str]) -> String {

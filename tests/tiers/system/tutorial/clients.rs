@@ -1,0 +1,100 @@
+//! The guides about callers and clients.
+
+use std::env;
+
+use super::terminal::Terminal;
+use crate::support::page::Page;
+
+/// Follows a guide, which must make `payments` payments and leave the tutorial's records usable.
+fn follow(page: &Page, payments: usize) {
+    let mut terminal = Terminal::after_tutorial();
+
+    terminal.follow(page);
+
+    terminal.expect(
+        r#"./pay alice-refreshed "$FIRST_KEY" A-2"#,
+        "Idempotency-Status: replayed",
+    );
+    terminal.expect_payments(4 + payments);
+}
+
+/// Returns the guide about callers with only one of its alternatives.
+fn scope_guide(choice: &str) -> Page {
+    ["API keys", "JWTs", "Ask your API"]
+        .into_iter()
+        .filter(|title| *title != choice)
+        .fold(Page::guide("caller-scope"), |page, title| {
+            page.without(title)
+        })
+}
+
+#[test]
+fn api_keys_identify_callers() {
+    follow(&scope_guide("API keys"), 2);
+}
+
+#[test]
+fn jwts_identify_callers() {
+    follow(&scope_guide("JWTs"), 2);
+}
+
+#[test]
+fn lookups_identify_callers() {
+    follow(&scope_guide("Ask your API"), 2);
+}
+
+#[test]
+fn response_says_why_a_jwt_was_refused() {
+    let page = scope_guide("JWTs").replace("idp.example", "other.example");
+    let mut terminal = Terminal::after_tutorial();
+
+    terminal.follow(&page.without("Check that it works"));
+
+    terminal.expect(
+        r#"./pay "$ALICE" "$(uuid)" SCOPE-1"#,
+        "HTTP/1.1 401 Unauthorized\n…it is from another issuer…",
+    );
+    terminal.expect_payments(4);
+}
+
+/// Returns a command that does what the reader does in the browser.
+fn press_pay(arguments: &str) -> String {
+    let path = env::var("PATH").unwrap();
+    let packages = concat!(env!("CARGO_TARGET_TMPDIR"), "/../compat/node/node_modules");
+    let script = "$REPO/tests/tiers/system/tutorial/press_pay.js";
+    format!("PATH='{path}' NODE_PATH='{packages}' node \"{script}\" {arguments}")
+}
+
+#[test]
+fn checkout_page_pays_once_in_chromium() {
+    let page = Page::guide("write-a-client");
+    let check = page.section("Check that it works");
+    let mut terminal = Terminal::after_tutorial();
+
+    terminal.follow(&page.without("Check that it works"));
+    terminal.expect(&press_pay("2"), "201 executed …\n201 replayed …");
+
+    // The reader presses the button between the two blocks of this section.
+    terminal.follow(&check.replace("```console", "```console fragment"));
+    terminal.expect(
+        &press_pay("1 API=http://127.0.0.1:8090 Order=WEB-2"),
+        "201 replayed …",
+    );
+    terminal.follow(&check.replace("```sh", "```sh fragment"));
+    terminal.expect_payments(6);
+}
+
+#[test]
+fn cancellation_blocks_only_the_delayed_payment() {
+    follow(&Page::guide("give-up"), 1);
+}
+
+#[test]
+fn drills_pass_the_correct_client_and_fail_the_faulty_job() {
+    follow(&Page::guide("test-your-setup"), 4);
+}
+
+#[test]
+fn retried_job_pays_the_vendor_once() {
+    follow(&Page::guide("vendor-apis"), 1);
+}

@@ -1,0 +1,71 @@
+//! The guides about operating oncegate.
+
+use super::terminal::Terminal;
+use crate::support::page::Page;
+
+const CHECK: &str = "Check that it works";
+
+#[test]
+fn operator_resolves_an_unknown_outcome_and_a_stored_error() {
+    let mut terminal = Terminal::after_tutorial();
+    terminal.follow(&Page::guide("unknown-outcomes"));
+    terminal.expect_payments(6);
+
+    // An operator may know only the client's key.
+    terminal.expect(r#"oncegate keys list --search "$KEY""#, "…U-2…");
+    terminal.expect(r#"oncegate keys show --key "$KEY" --identity 1"#, "…U-2…");
+}
+
+#[test]
+fn probe_recovers_a_lost_response() {
+    let mut terminal = Terminal::after_tutorial();
+    terminal.follow(&Page::guide("probes"));
+    terminal.expect_payments(6);
+}
+
+#[test]
+fn payment_waits_for_a_slow_restart() {
+    let mut terminal = Terminal::after_tutorial();
+    terminal.follow(&Page::guide("deploy-api"));
+    terminal.expect_payments(6);
+}
+
+#[test]
+fn cron_job_and_prometheus_notice_an_outage() {
+    let guide = Page::guide("monitoring");
+    let crontab = guide.blocks().find(|block| block.language == "crontab");
+    let cron_job = crontab.unwrap().text.strip_prefix("*/5 * * * * ").unwrap();
+
+    let mut terminal = Terminal::after_tutorial();
+    terminal.install(&["prometheus", "promtool"]);
+    assert_eq!(terminal.run(cron_job), "");
+
+    terminal.follow(&guide);
+    terminal.expect(cron_job, "error: …");
+    terminal.wait_for(
+        r#"./pay alice "$FIRST_KEY" A-2"#,
+        "Idempotency-Status: replayed",
+    );
+    terminal.expect_payments(4);
+}
+
+#[test]
+fn verdict_of_the_console_guide_is_replayed() {
+    let guide = Page::guide("console");
+    let mut terminal = Terminal::after_tutorial();
+    terminal.follow(&guide.without(CHECK));
+
+    // This stands for the clicks, which the compat tier tests in a browser.
+    terminal.run(
+        r#"oncegate keys resolve --key "$KEY" --identity 1 --executed --status 201 --reason paid"#,
+    );
+    terminal.follow(&guide.section(CHECK));
+    terminal.expect_payments(5);
+}
+
+#[test]
+fn debug_log_explains_a_422_that_is_repeated() {
+    let mut terminal = Terminal::after_tutorial();
+    terminal.follow(&Page::read("docs/troubleshooting.md").section("`key-reused`"));
+    terminal.expect_payments(5);
+}
