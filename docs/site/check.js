@@ -1,5 +1,5 @@
-// Opens every page of the built site in Chromium at three widths. Fails on a script error, on a diagram that is not
-// drawn, and on anything that needs horizontal scrolling.
+// Opens every page of the built site in Chromium at three widths. Fails on a script error, on a diagram or a warning
+// that is not drawn, and on anything that needs horizontal scrolling.
 //
 // Usage: node check.js BOOK_DIR. `docs/site/build --check-layout` installs the packages and runs it.
 
@@ -37,6 +37,8 @@ async function main() {
       for (const [, name] of summary.matchAll(/\]\((.+)\.md\)/g)) {
         await page.goto(pathToFileURL(path.join(BOOK, `${name}.html`)).href);
         await page.waitForFunction(() => !document.querySelector(".mermaid:not(:has(svg))"));
+        const unrendered = page.locator("blockquote", { hasText: "[!" });
+        if (await unrendered.count()) fail("a warning is shown as a plain quotation");
         for (const text of await page.evaluate(findClipped)) fail(`cut off at ${width} px: ${JSON.stringify(text)}`);
       }
     }

@@ -4,13 +4,15 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
+    path::Path,
 };
 
 use oncegate::internal::config;
 use serde_json::Value;
 
 use crate::support::{
-    encryption::write_key_files,
+    encryption::{OTHER, write_key_files},
+    page::Page,
     proxy::{run_cli, run_cli_in},
     repo::{
         code_blocks, inline_code, list_files, read_repo_file, repo_root, subcommands, table_column,
@@ -29,6 +31,7 @@ pub(super) fn pages() -> Vec<String> {
             "CONTRIBUTING.md",
             "SECURITY.md",
             "benches/README.md",
+            "docker/README.md",
         ]
         .map(str::to_owned),
     );
@@ -40,24 +43,53 @@ fn configurations_are_valid() {
     let env = |name: &str| (name == "ONCEGATE_ADMIN_TOKEN").then(|| "token".to_owned());
     let dir = tempfile::tempdir().unwrap();
     write_key_files(dir.path());
+    for secret in ["new.key", "store-password"] {
+        fs::write(dir.path().join(secret), OTHER).unwrap();
+    }
 
-    let mut checked = 0;
+    let mut files = Vec::new();
     for page in pages() {
-        for block in code_blocks(&page, "toml") {
-            let warnings = config::parse(&block, &page, dir.path(), &env)
-                .unwrap_or_else(|diagnostics| panic!("{}", diagnostics.render(false)))
-                .warnings;
-            let expected = block.matches("# check warns").count();
-            assert_eq!(
-                warnings.len(),
-                expected,
-                "{page}: {}",
-                config::render(&warnings, false)
-            );
-            checked += 1;
+        let configurations = Page::read(&page).configurations();
+        files.extend(configurations.into_iter().map(|text| (page.clone(), text)));
+    }
+    assert!(files.len() >= 20, "found only {}", files.len());
+    for example in list_files("docs/examples", "toml") {
+        files.push((example.clone(), read_repo_file(&example)));
+    }
+
+    let mut failures = Vec::new();
+    for (name, text) in files {
+        match config::parse(&text, &name, dir.path(), &env) {
+            Ok(parsed) if parsed.warnings.len() == text.matches("# check warns").count() => {}
+            Ok(parsed) => failures.push(format!(
+                "{name}: {}",
+                config::render(&parsed.warnings, false)
+            )),
+            Err(diagnostics) => failures.push(diagnostics.render(false)),
         }
     }
-    assert!(checked >= 5, "found only {checked} configurations");
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+#[test]
+fn guides_have_one_shape_and_are_listed() {
+    let lists = ["docs/README.md", "docs/site/summary.txt"].map(read_repo_file);
+
+    for guide in list_files("docs/guides", "md") {
+        let text = read_repo_file(&guide);
+        for part in [
+            "You need",
+            "\n## 1. ",
+            "Check that it works\n",
+            "\n## Next\n",
+        ] {
+            assert!(text.contains(part), "{guide} lacks {part:?}");
+        }
+        assert!(text.matches("[!WARNING]").count() <= 2, "{guide}");
+
+        let link = guide.trim_start_matches("docs/");
+        assert!(lists.iter().all(|list| list.contains(link)), "{guide}");
+    }
 }
 
 #[test]
@@ -160,6 +192,45 @@ fn anchor(heading: &str) -> String {
         .collect()
 }
 
+/// Whether `target` exists, and has a heading for `fragment` unless that is empty.
+fn resolves(target: &Path, fragment: &str) -> bool {
+    if fragment.is_empty() {
+        return target.exists();
+    }
+
+    let text = fs::read_to_string(target).unwrap_or_default();
+    text.lines()
+        .any(|line| line.starts_with('#') && anchor(line) == fragment)
+}
+
+#[test]
+fn links_in_messages_alerts_and_comments_resolve() {
+    let link = regex::Regex::new(r"(docs/[\w/-]+\.md)#?([\w-]*)").unwrap();
+    let sources = [
+        ("src", &["rs", "js", "json", "toml", "sql"][..]),
+        ("core/src", &["rs"]),
+        ("config", &["toml", "yaml", "conf"]),
+        ("docker", &["toml", "yaml"]),
+        ("docs/examples", &["toml", "py", "js"]),
+        ("packaging", &["toml", "service"]),
+    ];
+
+    let mut broken = Vec::new();
+    for (dir, extensions) in sources {
+        for file in extensions
+            .iter()
+            .flat_map(|extension| list_files(dir, extension))
+        {
+            for found in link.captures_iter(&read_repo_file(&file)) {
+                if !resolves(&repo_root().join(&found[1]), &found[2]) {
+                    broken.push(format!("{file}: {}", &found[0]));
+                }
+            }
+        }
+    }
+    assert!(broken.is_empty(), "{broken:#?}");
+}
+
 #[test]
 fn links_and_paths_resolve() {
     let mut broken = Vec::new();
@@ -175,19 +246,21 @@ fn links_and_paths_resolve() {
             if !path.is_empty() {
                 target.set_file_name(path);
             }
-            let has_heading = |text: String| {
-                text.lines()
-                    .any(|line| line.starts_with('#') && anchor(line) == fragment)
-            };
-            if !(target.exists()
-                && (fragment.is_empty() || fs::read_to_string(&target).is_ok_and(has_heading)))
-            {
+            if !resolves(&target, fragment) {
                 broken.push(format!("{page}: {link}"));
             }
         }
 
         let directories = [
-            "benches/", "config/", "core/", "docker/", "docs/", "src/", "tests/", ".ci/",
+            "benches/",
+            "config/",
+            "core/",
+            "docker/",
+            "docs/",
+            "packaging/",
+            "src/",
+            "tests/",
+            ".ci/",
         ];
         for path in inline_code(&text).filter_map(|code| code.split_whitespace().next()) {
             if directories
@@ -413,16 +486,12 @@ fn explain_prints_the_documented_output() {
     );
 }
 
-/// The `docker` tier runs these files.
+/// The `docker` tier runs this file.
 #[test]
 fn compose_example_is_printed_as_shipped() {
     assert_eq!(
         code_blocks("README.md", "toml")[0],
         read_repo_file("docker/config/oncegate.toml")
-    );
-    assert_eq!(
-        code_blocks("docs/guides/docker.md", "yaml")[0],
-        read_repo_file("docker/compose.yaml")
     );
 }
 
