@@ -12,6 +12,8 @@ Two optional members of the request body simulate failures after the payment is 
     "drop_response": true  closes the connection without responding
     "seconds": 3           delays the response by three seconds
 
+While the working directory has a file named `bad-release`, a POST returns 500 and creates no payment.
+
 Environment: HOST and PORT set the listen address (default 127.0.0.1:9000). LEDGER names a file that keeps the
 payments across restarts.
 """
@@ -27,6 +29,7 @@ from urllib.parse import parse_qs
 PATHS = ("/api/payments", "/payments")
 OPTIONAL_MEMBERS = ("order_id", "reference")
 USERS = {"Bearer alice": 1, "Bearer alice-refreshed": 1, "Bearer bob": 2}
+CHECKOUT_PAGE = "http://127.0.0.1:8000"  # CORS allows the page of docs/guides/write-a-client.md.
 FILE = os.environ.get("LEDGER", "")
 LEDGER = []
 LOCK = threading.Lock()
@@ -64,6 +67,8 @@ class Payments(BaseHTTPRequestHandler):
             seconds = float(order.get("seconds", 0))
         except (ValueError, KeyError, TypeError):
             return self.respond(400, {"error": "amount is missing"})
+        if os.path.exists("bad-release"):
+            return self.respond(500, {"error": "internal error"})
         payment = create_payment(amount, order)
         time.sleep(seconds)
         if order.get("drop_response"):
@@ -89,6 +94,9 @@ class Payments(BaseHTTPRequestHandler):
                 ledger = [payment for payment in ledger if str(payment.get(name)) in values]
         return self.respond(200, {"count": len(ledger), "payments": ledger})
 
+    def do_OPTIONS(self):
+        self.respond(200, {}, {"Access-Control-Allow-Headers": "Authorization, Content-Type"})
+
     def log_request(self, code="-", size="-"):
         # A health check every second would hide the payments in the log.
         if not self.requestline.startswith("GET /health "):
@@ -99,6 +107,8 @@ class Payments(BaseHTTPRequestHandler):
         self.send_response(status)
         self.send_header("Content-Type", "application/json")
         self.send_header("Content-Length", str(len(body)))
+        if self.headers.get("Origin") == CHECKOUT_PAGE:
+            self.send_header("Access-Control-Allow-Origin", CHECKOUT_PAGE)
         for name, value in (headers or {}).items():
             self.send_header(name, value)
         self.end_headers()

@@ -1,5 +1,12 @@
-# Makes the Prometheus Operator scrape every oncegate sidecar in the namespace to which it is applied. See
-# docs/guides/monitoring.md, which also installs the alerts.
+# Makes the Prometheus Operator scrape every oncegate sidecar in the namespace to which it is applied.
+#
+# 1. Print the labels that your Prometheus selects. It silently ignores monitors and rules without them.
+#      kubectl get prometheus -A -o jsonpath='{..podMonitorSelector} {..ruleSelector}'
+# 2. Correct the label below, and apply this file to each namespace that runs oncegate.
+# 3. Create one PrometheusRule with the selected label. Its `spec` is the content of config/prometheus/alerts.yaml.
+#    Also alert on `up{container="oncegate"} == 0`.
+# 4. Query `oncegate_build_info`, which must have a series for each pod. If a pod is missing, let Prometheus reach port
+#    9180 in your network policy. The examples allow only the namespace `monitoring`.
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:

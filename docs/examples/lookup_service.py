@@ -2,7 +2,7 @@
 
 GET /transfers/KEY?to=TO&amount=AMOUNT returns the SOAP response for that transfer, or 404 if there is none.
 It does not authenticate the caller, which is safe only because KEY is a secret random UUID. With any other key, add
-the caller to the query. See docs/guides/lookup-service.md."""
+the caller to the query. See docs/reference/probes.md#lookup-services."""
 
 import sqlite3
 import sys

@@ -57,7 +57,7 @@ spec:
               exec: { command: [oncegate, drain] }
           resources:
             requests: { cpu: 50m, memory: 64Mi }
-            # Twice limits.body_memory (256MiB). See docs/guides/overload.md.
+            # Twice limits.body_memory (256MiB). See docs/reference/limits.md.
             limits: { memory: 512Mi }
           securityContext:
             runAsNonRoot: true

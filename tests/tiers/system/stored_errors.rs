@@ -1,6 +1,4 @@
-//! The guide "Recover from stored server errors", and verdicts that race with a late error.
-
-use std::fs;
+//! The guide's query for stored errors, and verdicts that race with a late error.
 
 use serde_json::json;
 
@@ -9,15 +7,14 @@ use crate::support::{
     backend::{Backend, each_store},
     client::Req,
     keys::{apply_verdicts, expect_summary, records, run_shell},
+    page::Page,
     postgres::PostgresServer,
     proxy::Proxy,
-    repo::code_blocks,
+    repo::repo_root,
     scripts::execute_and_wait,
     sync::Latch,
     upstream::{Script, Upstream},
 };
-
-const GUIDE: &str = "docs/guides/server-errors.md";
 
 each_store! {
     verdict_on_an_unknown_outcome_is_not_applied_to_a_late_error => late_error;
@@ -62,14 +59,14 @@ fn guide_clears_the_errors_of_a_bad_release_without_a_duplicate() {
     }
     upstream.set_script(Script::pay());
 
-    let dir = proxy.config.dir();
-    fs::write(dir.join("verdicts.sql"), &code_blocks(GUIDE, "sql")[0]).unwrap();
-    let commands = code_blocks(GUIDE, "sh");
-    let connect = format!(
-        "export PGHOST=127.0.0.1 PGPORT={} PGUSER=app PGDATABASE=app\n",
+    let guide = Page::guide("unknown-outcomes").section("Resolve many records");
+    let commands: Vec<_> = guide.blocks().map(|block| block.text).collect();
+    let variables = format!(
+        "export REPO='{}' PGHOST=127.0.0.1 PGPORT={} PGUSER=app PGDATABASE=app\n",
+        repo_root().display(),
         ledger.port()
     );
-    let output = run_shell(&proxy, &(connect + &commands.concat()));
+    let output = run_shell(&proxy, &(variables + &commands.concat()));
     expect_summary(
         &output,
         0,

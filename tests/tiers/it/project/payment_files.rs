@@ -6,7 +6,7 @@ use super::docs::pages;
 use crate::support::{
     client::Req,
     encryption::write_key_files,
-    keys::{expect_success, keys, run_shell},
+    keys::{expect_success, keys},
     proxy::{ADMIN_TOKEN, Proxy, ProxyBuilder, run_cli},
     repo::{code_blocks, list_files, read_repo_file},
     upstream::{Script, Upstream},
@@ -88,13 +88,9 @@ fn crash_during_payment(proxy: &Proxy, upstream: &Upstream, path: &str) {
     assert_eq!(upstream.executions_total(), 1);
 }
 
-/// Runs the guide's command that searches for `text`, and returns whether it prints a record.
-fn guide_finds(proxy: &Proxy, text: &str) -> bool {
-    let guide = read_repo_file("docs/guides/unknown-outcomes.md");
-    let ending = format!("--search {text}");
-    let command = guide.lines().find(|line| line.ends_with(&ending)).unwrap();
-
-    let table = expect_success(run_shell(proxy, &command.replace("KEY", KEY)));
+/// Whether a search for `text` prints an unknown outcome.
+fn search_finds(proxy: &Proxy, text: &str) -> bool {
+    let table = expect_success(keys(proxy, &["list", "--search", text]));
     table.contains(" unknown ")
 }
 
@@ -118,11 +114,11 @@ fn search_finds_the_payment_after_a_crash() {
             payment_path(&file).unwrap_or("/payments"),
         );
 
-        if !guide_finds(&proxy, "KEY") {
+        if !search_finds(&proxy, KEY) {
             failures.push(format!("{name}: add \"key\" to `reference`"));
         }
         let names_the_order = |line: &str| !line.starts_with('#') && line.contains("/order_id");
-        if file.lines().any(names_the_order) && !guide_finds(&proxy, ORDER) {
+        if file.lines().any(names_the_order) && !search_finds(&proxy, ORDER) {
             failures.push(format!("{name}: the order is not found"));
         }
     }
