@@ -1,6 +1,7 @@
+# A trial. For production, include the folder oncegate/ in your own project, as in docs/guides/docker.md.
 name: oncegate
 services:
-  api:                        # Replace this with your API, and publish none of its ports.
+  api:                        # It publishes no port, so requests must pass through oncegate.
     image: python:3.13-slim-bookworm
     command: python3 /srv/legacy_api.py
     init: true

@@ -33,6 +33,12 @@ jobs:
       - uses: Swatinem/rust-cache@6323deb102c322ba6fcbdcafc7e3dddab59af2b6 # v2.9.2
         with:
           key: ${{ strategy.job-index }}
+      - name: Install micromamba, which installs Compose
+        if: contains(matrix.command, 'docker')
+        uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
+        with:
+          init-shell: none
+          generate-run-shell: false
       - run: ${{ matrix.command }}
 
   kubernetes:

@@ -1,14 +1,15 @@
 # shellcheck shell=bash disable=SC2034,SC2154
 # The functions that `run` and `readme` share. Both set $folder to a temporary directory.
 
+source tests/shared/checks.sh
+
 guide=$repository/docs/guides/docker.md
+operations=$repository/docs/guides/docker-operations.md
+containers_page=$repository/docker/README.md
 proxy=http://127.0.0.1:8080
 admin=http://127.0.0.1:9180
 
 # ---- Assertions
-
-# expect DESCRIPTION EXPECTED ACTUAL
-expect() { [[ $3 == "$2" ]] || fail "$1: expected \`$2\`, got \`$3\`"; }
 
 # expect_failure CODE TEXT COMMAND...: COMMAND must exit with CODE, and print TEXT.
 expect_failure() {
@@ -19,15 +20,6 @@ expect_failure() {
 
 # quietly COMMAND...: COMMAND must succeed. Its output is shown only if it does not.
 quietly() { "$@" >"$folder/quiet.log" 2>&1 || fail "$*: $(tail -n 200 "$folder/quiet.log")"; }
-
-# wait_until SECONDS DESCRIPTION COMMAND...: repeats COMMAND until it succeeds.
-wait_until() {
-    local deadline=$((SECONDS + $1)) description=$2
-    until "${@:3}" >/dev/null 2>&1; do
-        ((SECONDS < deadline)) || fail "$description: timed out"
-        sleep 0.1
-    done
-}
 
 # prints TEXT COMMAND...: succeeds if TEXT is the output of COMMAND.
 prints() { [[ $("${@:2}") == "$1" ]]; }
@@ -107,15 +99,14 @@ printed() {
 run_printed() {
     local commands
     commands=$(printed "$1" "$2") || return
-    # Without a terminal, Compose v1 needs -T.
-    bash -ec "${commands//compose exec/compose exec -T} ${3:-}" </dev/null
+    bash -ec "$commands ${3:-}" </dev/null
 }
 
-# start_printed TEXT [OPTION...]: starts the guide's `docker run` command that contains TEXT, with further options. Its
+# start_printed TEXT [OPTION...]: starts the printed `docker run` command that contains TEXT, with further options. Its
 # output goes to $folder/output, and $client is its process ID.
 start_printed() {
     local command
-    command=$(printed "$guide" "$1")
+    command=$(printed "$containers_page" "$1")
 
     : >"$folder/output"
     sh -c "exec docker run \"\$@\" ${command#docker run }" sh "${@:2}" >>"$folder/output" 2>&1 &
@@ -129,6 +120,41 @@ interrupt() {
     kill -INT "$client"
     wait "$client" || fail "exit code $?: $(<"$folder/output")"
 }
+
+# ---- Compose
+
+# The oldest version that the guide allows.
+compose_version=2.29.7
+
+has_compose() {
+    local version
+    version=$(docker compose version --short 2>/dev/null) || return
+    printf '%s\n' "$compose_version" "${version#v}" | sort -CV
+}
+
+# create_project DIR: writes a project that includes docker/oncegate, with the API and the routes of the README.
+create_project() {
+    install -D -m 644 -t "$1" docker/legacy_api.py
+    install -D -m 644 -t "$1/oncegate" docker/oncegate/services.yaml
+    install -D -m 644 -t "$1/oncegate/config" docker/config/oncegate.toml
+    echo "ONCEGATE_STORE_PASSWORD=$(openssl rand -hex 32)" >"$1/oncegate/.env"
+
+    cat >"$1/compose.yaml" <<END
+include: [oncegate/services.yaml]
+services:
+  api:
+    image: $(name_of python)
+    command: python3 /srv/legacy_api.py
+    init: true
+    environment: [HOST=0.0.0.0]
+    volumes: ["./legacy_api.py:/srv/legacy_api.py:ro"]
+    networks: [default, oncegate-api]
+    restart: unless-stopped
+END
+}
+
+# name_of IMAGE: prints the image's name and tag in the Compose files.
+name_of() { sed -n "s/^ *image: \($1:.*\)/\1/p" docker/compose*.yaml | head -n 1; }
 
 # ---- Containers
 

@@ -66,31 +66,24 @@ build() {
     fail "please install docker-buildx"
 }
 
-has_compose_plugin() { docker compose version >/dev/null 2>&1; }
+# ---- Compose
 
-# Makes `docker compose` run Compose v1, which is all that Debian 12 has. It rejects the top-level key `name`, so that
-# becomes a comment in the clone's files.
-use_compose_v1() {
-    sed -i 's/^name: /# &/' "$folder"/clone/docker/compose*.yaml
+installed_compose=$repository/target/compose-$compose_version
 
-    docker() {
-        if [[ $1 == compose ]]; then
-            docker-compose --project-name "${COMPOSE_PROJECT_NAME:-$(project_name "${@:2}")}" "${@:2}"
-        else
-            command docker "$@"
-        fi
-    }
-    export -f docker project_name
-}
-
-# project_name ARGUMENT...: prints the last `name` in the files that Compose reads when it gets these arguments.
-project_name() {
-    local files=
-    if [[ $1 == -f ]]; then
-        files=$2
-    elif [[ -e .env ]]; then
-        files=$(sed -n 's/^COMPOSE_FILE=//p' .env | tr : ' ')
+# Installs Compose, unless the system's plugin is new enough. The private engine's client ignores a user's own plugins.
+require_compose() {
+    if [[ -x $installed_compose/bin/docker-compose ]] || DOCKER_CONFIG=/nonexistent has_compose; then
+        return
     fi
 
-    xargs sed -n 's/^# name: //p' <<<"${files:-compose.yaml}" | tail -n 1
+    has micromamba || fail "install Docker's Compose plugin $compose_version or later for all users, or micromamba"
+    rm -rf -- "$installed_compose"
+    conda_install "$installed_compose" "docker-compose=$compose_version"
+}
+
+# Gives the private engine's client the plugin from require_compose.
+use_compose() {
+    mkdir -p "$DOCKER_CONFIG/cli-plugins"
+    has_compose || ln -s "$installed_compose/bin/docker-compose" "$DOCKER_CONFIG/cli-plugins"
+    log "using $(docker compose version)"
 }

@@ -18,9 +18,6 @@ clone_with_autocrlf() {
 # base_of STAGE: prints the base image of a Dockerfile stage.
 base_of() { sed -n "s/^FROM \(.*\) AS $1\$/\1/p" Dockerfile; }
 
-# name_of IMAGE: prints the image's name and tag in the Compose files.
-name_of() { sed -n "s/^ *image: \($1:.*\)/\1/p" docker/compose*.yaml | head -n 1; }
-
 # ---- Substitutes for the base images
 
 # copy_with_libraries ROOT FILE...: copies executables and their shared libraries into ROOT.
@@ -81,10 +78,19 @@ import_python() {
     stdlib=$(/usr/bin/python3 -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')
 
     mkdir -p "$root/tmp" "$root$stdlib"
-    copy_with_libraries "$root" "$python" "$(readlink -f "$(type -P sleep)")"
+    copy_with_libraries "$root" "$python" "$(readlink -f "$(type -P sleep)")" "$stdlib"/lib-dynload/_{ssl,ctypes}.*
     ln -s "${python##*/}" "$root/usr/bin/python3"
     tar -C "$stdlib" --exclude './config-*' --exclude './test' --exclude './idlelib' -c . | tar -C "$root$stdlib" -x
     import "$(name_of python)" "$root" --change 'ENV PATH=/usr/bin:/bin'
+}
+
+import_nginx() {
+    local root=$folder/root
+    mkdir -p "$root"/{etc,run,var/lib/nginx,var/log/nginx}
+    copy_with_libraries "$root" /usr/sbin/nginx
+    echo 'nobody:x:65534:65534::/:' >"$root/etc/passwd"
+    echo 'nogroup:x:65534:' >"$root/etc/group"
+    import nginx:1 "$root" --change 'CMD ["/usr/sbin/nginx", "-g", "daemon off;"]'
 }
 
 # Builds a substitute for the PostgreSQL image. Like the real one, it runs the SQL files that are mounted in
@@ -107,7 +113,7 @@ export PGDATA=/tmp/data
 initdb --no-sync --locale=C --encoding=UTF8
 echo 'host all all all scram-sha-256' >>"$PGDATA/pg_hba.conf"
 pg_ctl start --options "-h ''"
-for file in /docker-entrypoint-initdb.d/*.sql; do psql --set ON_ERROR_STOP=1 --file "$file"; done
+for file in /docker-entrypoint-initdb.d/*.sql; do [ ! -e "$file" ] || psql --set ON_ERROR_STOP=1 --file "$file"; done
 pg_ctl stop
 exec postgres -h '*'
 END

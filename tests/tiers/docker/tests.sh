@@ -1,31 +1,49 @@
-# shellcheck shell=bash
+# shellcheck shell=bash disable=SC2154
 # Lists the tests, and runs them until one fails.
 
 source tests/tiers/docker/tests/image.sh
 source tests/tiers/docker/tests/containers.sh
 source tests/tiers/docker/tests/compose.sh
 source tests/tiers/docker/tests/payments.sh
+source tests/tiers/docker/tests/guides.sh
 
 # run_tests PROGRAM
 run_tests() {
     trap report_failure EXIT
 
     unpack_image
+    import_rust_stub "$folder/image/oncegate"
     check "the image is small, labelled and unprivileged" image_metadata "$1"
     check "the image has its licences and manual, and no shell" image_files
     check "the binary fits the real base image, and has no failpoints" image_binary
 
-    check "the guide's commands reach an API on the host, and pass a drill" api_on_the_host
+    check "the printed commands reach an API on the host, and pass a drill" api_on_the_host
     check "a container does not start without a store" missing_store
     check "the embedded store survives a killed container" embedded_store
-    check "a container can read the keys of the encryption guide" key_files
+    check "a container explains a key that it cannot read" unreadable_key
     check "a file of routes combines with variables, and is reloaded" routes_file
-    check "the guide's image for a hosting platform listens on PORT" hosting_platform
+    check "the printed image for a hosting platform listens on PORT" hosting_platform
 
-    # These follow one installation, so each continues where the previous one has ended.
+    # These follow one project, so each continues where the previous one has ended.
+    check "a reader finishes the tutorial beside a running project" tutorial_and_shop
+    check "the project adopts oncegate, and loses nothing" adopted
+    check "the tutorial's payments are replayed, and no warning lasts" tutorial_records
+    check "the secrets stay out of the API's image and of Git" secrets_stay_private
+    check "the guide's last step catches a proxy that still names the API" proxy_names_the_api
+    check "the cron line is silent until there is a problem" cron_line
+    check "the site stays up when an image cannot be pulled" failed_pull
+    check "a deploy of gunicorn leaves no unknown outcome" gunicorn_deployed
+    check "an upgrade runs the new image, once doctor passes" upgraded
+    check "records survive a new password" password_rotated
+    check "records survive a new encryption key" key_rotated
+    check "repeated steps overwrite no secret and no edit" steps_repeated
+    check "the project removes oncegate" removed
+
     check "the steps in compose.postgres.yaml can be repeated" postgres_steps
     check "the trial starts, with a durable Redis on a network of its own" trial_steps
-    check "the steps for production work after the trial" production_steps
+
+    # These follow another project, with the README's API and routes.
+    check "the included folder starts, with a durable Redis on a network of its own" included_folder
     check "the proxy is unprivileged" unprivileged
     check "the metrics name the commit" build_info "$1"
     check "only oncegate can use Redis, and no other network reaches the API" isolated
@@ -44,21 +62,21 @@ run_tests() {
     check "the killed proxy's payment becomes unknown" lease_expired
     check "API deployed as printed during a payment: one execution, known outcome" api_deployed
     check "records survive an engine restart" engine_restarted
-    check "records, secrets and the token survive \`down\` and a repetition of the steps" steps_repeated
+    check "records and the token survive \`down\`" down_and_up
     check "a neighbour that takes the API's address gets no payment" neighbour
     quietly compose down
 
-    check "the README's and the guide's commands run each Compose file, and the demo" readme_commands
+    check "the printed commands run each Compose file, and the demo" readme_commands
     trap - EXIT
 }
 
 # check TITLE COMMAND...
 check() {
     local started=$SECONDS
-    running_test=$1
+    title=$1
     "${@:2}"
 
-    running_test=
+    title=setup
     printf 'PASS %4d s  %s\n' $((SECONDS - started)) "$1"
 }
 
@@ -69,5 +87,5 @@ report_failure() {
         docker logs --tail 40 "$id" 2>&1 | cut -c 1-400
     done
 
-    printf '\nFAIL         %s\n' "${running_test:-setup}"
+    printf '\nFAIL         %s\n' "$title"
 }

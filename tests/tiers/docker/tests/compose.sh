@@ -1,30 +1,29 @@
 # shellcheck shell=bash disable=SC2154
-# Carries out the printed steps for each Compose file, and tests what they start.
+# Starts each Compose file, and tests what it runs.
 
-production=oncegate-production
+# in_project COMMAND...: runs COMMAND in the directory $project.
+in_project() (cd -- "$project" && "$@")
+compose() { in_project docker compose "$@"; }
 
-in_docker_directory() (cd -- "$folder/clone/docker" && "$@")
-compose() { in_docker_directory docker compose "$@"; }
-
-# follow_step TEXT: runs the guide's commands that contain TEXT.
-follow_step() { quietly in_docker_directory run_printed "$guide" "$1"; }
+# operate TEXT: runs the commands of "Operate with Docker" that contain TEXT.
+operate() { quietly in_project run_printed "$operations" "$1"; }
 
 # container SERVICE: prints the ID of the service's container. Only one project exists at a time.
 container() { docker ps --all --quiet --filter "label=com.docker.compose.service=$1"; }
 
 oncegate() { docker exec "$(container oncegate)" oncegate "$@"; }
-redis_cli() { docker exec "$(container redis)" redis-cli "$@"; }
+redis_cli() { docker exec "$(container "${redis_service:-oncegate-redis}")" redis-cli "$@"; }
 record_keys() { redis_cli --scan | grep -E '^oncegate:.*:[0-9a-f]{64}$'; }
 
 # services_on NETWORK
 services_on() { docker ps --filter "network=$1" --format '{{.Label "com.docker.compose.service"}}' | sort | xargs; }
 
-# expect_networks PROJECT STORE_SERVICE
+# expect_networks PROJECT STORE_SERVICE [NETWORK_PREFIX]
 expect_networks() {
     expect "the default network" api "$(services_on "$1_default")"
-    expect "the API's network" "api oncegate" "$(services_on "$1_api")"
-    expect "the store's network" "oncegate $2" "$(services_on "$1_store")"
-    expect "whether that is internal" true "$(docker network inspect -f '{{.Internal}}' "$1_store")"
+    expect "the API's network" "api oncegate" "$(services_on "$1_${3:-}api")"
+    expect "the store's network" "oncegate $2" "$(services_on "$1_${3:-}store")"
+    expect "whether that is internal" true "$(docker network inspect -f '{{.Internal}}' "$1_${3:-}store")"
 }
 
 expect_durable_redis() {
@@ -35,46 +34,49 @@ expect_durable_redis() {
 }
 
 postgres_steps() {
-    local steps
+    local project=$folder/clone/docker steps
     steps="$(sed -n 's/^#   //p' docker/compose.postgres.yaml) --detach"
-    quietly in_docker_directory bash -ec "$steps"
+    quietly in_project bash -ec "$steps"
     wait_for_proxy
     expect_networks oncegate-postgres postgres
     expect_one_execution
 
-    quietly in_docker_directory bash -ec "$steps"
-    expect "passwords" 2 "$(wc -l <"$folder/clone/docker/.env")"
+    quietly in_project bash -ec "$steps"
+    expect "passwords" 2 "$(wc -l <"$project/.env")"
+    expect "the mode of .env" 600 "$(stat -c %a "$project/.env")"
+    quietly in_project git check-ignore .env
     quietly compose -f compose.postgres.yaml down
 }
 
 trial_steps() {
-    follow_step 'compose up'
+    local project=$folder/clone/docker redis_service=redis
+    quietly compose up --detach
     wait_for_proxy
 
     expect_networks oncegate redis
     expect_durable_redis
     expect_one_execution
     expect "readable responses in Redis" 1 "$(redis_cli get "$(record_keys)" | grep -ca pay_1)"
+    quietly compose down
 }
 
-production_steps() {
-    follow_step COMPOSE_FILE
-    printed "$guide" trusted_proxies >>"$folder/clone/docker/config/oncegate.toml"
-    follow_step 'compose.yaml down'
+included_folder() {
+    project=$folder/production
+    create_project "$project"
+    printf '[store]\nencryption_key = "%s"\nhash_key = "%s"\n' "$(openssl rand -base64 32)" \
+        "$(openssl rand -base64 32)" >>"$project/oncegate/config/oncegate.toml"
+    quietly compose up --detach
     wait_for_proxy
 
-    expect_networks "$production" redis
+    expect_networks production oncegate-redis oncegate-
     expect_durable_redis
     expect_one_execution
     expect_console "$(oncegate token)"
     quietly oncegate doctor
-
     expect "readable responses in Redis" 0 "$(redis_cli get "$(record_keys)" | grep -ca pay_1)"
-    expect "the mode of .env" 600 "$(stat -c %a "$folder/clone/docker/.env")"
-    quietly in_docker_directory git check-ignore .env
 
     local service
-    for service in api oncegate redis; do
+    for service in oncegate oncegate-redis; do
         expect "the log limits of $service" "map[max-file:5 max-size:20m]" \
             "$(field '{{.HostConfig.LogConfig.Config}}' "$(container "$service")")"
     done
@@ -110,14 +112,14 @@ connects() {
 
 isolated() {
     local api redis
-    api=$(address_of "$(container api)" "${production}_default")
-    connects "${production}_default" "$api" 9000 || fail "the API is not reachable on its own network"
+    api=$(address_of "$(container api)" production_default)
+    connects production_default "$api" 9000 || fail "the API is not reachable on its own network"
     ! connects bridge "$api" 9000 || fail "the API is reachable from another network"
 
-    redis=$(address_of "$(container redis)" "${production}_store")
+    redis=$(address_of "$(container oncegate-redis)" production_oncegate-store)
     ! connects "container:$(container api)" "$redis" 6379 || fail "the API can reach Redis"
     expect "Redis without the password" "NOAUTH Authentication required." \
-        "$(docker run --rm --network "${production}_store" "$(name_of redis)" redis-cli -h "$redis" ping)"
+        "$(docker run --rm --network production_oncegate-store "$(name_of redis)" redis-cli -h "$redis" ping)"
 }
 
 has_logged() { docker logs "$(container oncegate)" 2>&1 | grep -F -- "$1"; }
@@ -127,17 +129,14 @@ trusted_proxy() {
     wait_until 20 "the log names the client" has_logged '"client":"203.0.113.7'
 }
 
-steps_repeated() {
-    local secrets token
-    secrets=$(<"$folder/clone/docker/.env")
+down_and_up() {
+    local token
     token=$(oncegate token)
 
     quietly compose down
-    follow_step COMPOSE_FILE
-    follow_step 'compose.yaml down'
+    quietly compose up --detach
     wait_for_proxy
 
-    expect "the secrets" "$secrets" "$(<"$folder/clone/docker/.env")"
     expect_console "$token"
     expect "a retry" "201 replayed pay_1" "$(pay first '{"amount": 1}')"
 }

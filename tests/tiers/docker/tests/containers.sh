@@ -55,9 +55,11 @@ api_on_the_host() {
 
     start_printed 'oncegate drill'
     wait_until 60 "the drill listens" has_printed relaying
-    expect "the drill's client" '{"id": "pay_2", "amount": 4200}' "$(run_printed "$guide" 'curl --retry' --silent)"
+    expect "the drill's client" '{"id": "pay_2", "amount": 4200}' \
+        "$(curl --silent --retry 3 --retry-all-errors http://127.0.0.1:8000/api/payments \
+            -H 'Authorization: Bearer alice' -H "Idempotency-Key: $(openssl rand -hex 16)" -d '{"amount": 4200}')"
     interrupt
-    expect "the drill" "$(grep -o 'passed: [a-z0-9 ]*' "$guide")" "$(tail -n 1 "$folder/output")"
+    expect "the drill" "passed: 1 response lost and replayed" "$(tail -n 1 "$folder/output")"
     expect "executions" 2 "$(payment_count)"
 
     quietly docker rm --force oncegate api
@@ -90,30 +92,13 @@ embedded_store() {
     quietly docker rm --force oncegate api
 }
 
-# The body is a subshell, because it changes the directory and replaces sudo, which root may not have.
-key_files() (
-    local page=$repository/docs/guides/encryption.md config=$folder/clone/encrypted keys
-    sudo() { "$@"; }
-    export -f sudo
-
-    start_api api host
-    printed "$page" '[store]' | install -D -m 644 /dev/stdin "$config/oncegate.toml"
-    cd -- "$config" || exit
-
-    run_printed "$page" 'openssl rand'
-    keys=$(cat ./*.key)
-    expect_failure 1 oncegate.key run_printed "$page" 'openssl rand'
-    expect "the keys after a repetition" "$keys" "$(cat ./*.key)"
-    expect "the files that Git would add" oncegate.toml "$(git ls-files --others --exclude-standard)"
+unreadable_key() {
+    local config=$folder/unreadable
+    echo 'store.hash_key = "${file:hash.key}"' | install -D -m 644 /dev/stdin "$config/oncegate.toml"
+    openssl rand -base64 32 | install -m 600 /dev/stdin "$config/hash.key"
 
     expect_failure 78 'chown 65532' docker run --rm --network none --volume "$config:/etc/oncegate:ro" oncegate
-    run_printed "$page" 65532
-    expect "keys that every user can read" "" "$(find ./*.key -perm -o=r)"
-    start_embedded encrypted --volume "$config:/etc/oncegate:ro"
-    expect_one_execution
-
-    quietly docker rm --force oncegate api
-)
+}
 
 # start_instance NAME MOUNT
 start_instance() {
@@ -174,8 +159,8 @@ start_on_platform() {
 
 hosting_platform() {
     local context=$folder/platform
-    printed "$guide" '{PORT}' | install -D -m 600 /dev/stdin "$context/oncegate.toml"
-    printed "$guide" 'FROM oncegate' >"$context/Dockerfile"
+    printed "$containers_page" '{PORT}' | install -D -m 600 /dev/stdin "$context/oncegate.toml"
+    printed "$containers_page" 'FROM oncegate' >"$context/Dockerfile"
     quietly build -t platform "$context"
     start_backend
 

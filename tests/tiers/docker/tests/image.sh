@@ -56,10 +56,7 @@ image_binary() {
     expect "failpoint strings" 0 "$(grep -caE 'ONCEGATE_DEFECT|ONCEGATE_CRASH_AT|failpoints. feature' "$binary")"
 }
 
-readme_commands() {
-    import_rust_stub "$folder/image/oncegate"
-    quietly env -u DOCKER_BUILDKIT "$folder/clone/tests/tiers/docker/readme"
-}
+readme_commands() { quietly env -u DOCKER_BUILDKIT "$folder/clone/tests/tiers/docker/readme"; }
 
 # Builds another commit, which changes both crates. The changed files look older than anything in the cache.
 second_build() {

@@ -1,19 +1,18 @@
 # shellcheck shell=bash disable=SC2154
-# Sends payments and retries to the production services, while each of them fails in turn.
+# Sends payments and retries to the services of included_folder, while each of them fails in turn.
 #
 # Each payment has the next amount, so the amount N makes `pay_N` unless something has executed twice.
 
 # Deploys the API with a ledger on the host, which can be read while the services are down.
 add_ledger() {
-    cat >"$folder/ledger.yaml" <<END
+    cat >"$project/compose.override.yaml" <<END
 services:
   api:
     environment: [LEDGER=/ledger/payments.jsonl, VERSION=1]
     volumes: ["$folder/ledger:/ledger"]
 END
-    sed -i "/^COMPOSE_FILE=/s|\$|:$folder/ledger.yaml|" "$folder/clone/docker/.env"
 
-    follow_step 'compose stop'
+    quietly compose up --detach
     wait_for_proxy
 }
 
@@ -106,7 +105,7 @@ proxy_stopped() {
 
 redis_killed() {
     start_slow_payment redis-killed 7
-    crash redis
+    crash oncegate-redis
     # The status depends on whether Redis restarts before the API responds. The outcome is stored eventually either way.
     expect "the payment" "201 executed pay_7" "$(response_to redis-killed | sed s/unrecorded/executed/)"
 
@@ -116,14 +115,14 @@ redis_killed() {
 }
 
 redis_stopped() {
-    stop redis
+    stop oncegate-redis
     expect "a payment" "503 not-executed store-unavailable" "$(pay redis-stopped '{"amount": 8}')"
     expect "an earlier payment's retry" "503 not-executed store-unavailable" "$(pay order-1 '{"amount": 1}')"
     expect "executions" 0 "$(executions 8)"
     quietly oncegate healthcheck
     ! oncegate healthcheck --ready >/dev/null 2>&1 || fail "the proxy is ready without a store"
 
-    start redis
+    start oncegate-redis
     wait_until_ready
     expect "the payment's retry" "201 executed pay_8" "$(pay redis-stopped '{"amount": 8}')"
     expect_earlier_replay
@@ -157,10 +156,10 @@ api_stopped() {
 api_deployed() {
     local old_api
     old_api=$(container api)
-    sed -i s/VERSION=1/VERSION=2/ "$folder/ledger.yaml"
+    sed -i s/VERSION=1/VERSION=2/ "$project/compose.override.yaml"
 
     start_slow_payment api-deployed 11 8
-    follow_step 'compose stop'
+    operate 'compose up'
     [[ $(container api) != "$old_api" ]] || fail "the API was not replaced"
     expect "the payment" "201 executed pay_11" "$(response_to api-deployed)"
 
@@ -194,7 +193,7 @@ has_accepted_more_than() { (($(accepted_connections "$2") > $1)); }
 # Against the guide's advice, another service joins oncegate's network while payments wait for the API. It has the same
 # port, and passes the health check.
 neighbour() {
-    local network=${production}_api address neighbour connections number responses
+    local network=production_oncegate-api address neighbour connections number responses
     address=$(address_of "$(container api)" "$network")
 
     start_api neighbour bridge
@@ -203,8 +202,8 @@ neighbour() {
     connections=$(accepted_connections neighbour)
 
     # On a busy machine, these steps can take longer than the default wait.
-    sed -i '/^\[upstream\]/a try_duration = "45s"' "$folder/clone/docker/config/oncegate.toml"
-    follow_step 'oncegate reload'
+    sed -i '/^\[upstream\]/a try_duration = "45s"' "$project/oncegate/config/oncegate.toml"
+    operate 'oncegate reload'
 
     stop api
     wait_until 20 "the health check fails" prints 1 metric oncegate_upstream_down

@@ -1,0 +1,5 @@
+# The API does not start without this file.
+services:
+  api:
+    environment: [LEDGER=/ledger/orders]
+    volumes: ["../ledger:/ledger"]
