@@ -30,7 +30,7 @@ spec:
             - "yes"
             - --appendfsync
             - always
-            # This holds about 60,000 payments. See "Sizing" in docs/guides/redis.md.
+            # This holds about 60,000 payments. See "Sizing" in docs/reference/redis.md.
             - --maxmemory
             - 256mb
             - --maxmemory-policy

@@ -29,7 +29,9 @@ fn follow_the_guide(backend: &Backend) {
         return;
     };
 
-    for line in code_blocks("docs/guides/redis.md", "text")[0].lines() {
+    let script = &code_blocks("docs/guides/redis.md", "sh")[0];
+    let is_setting = |line: &&str| line.starts_with("append") || line.starts_with("maxmemory");
+    for line in script.lines().filter(is_setting) {
         let (name, value) = line.split_once(' ').unwrap();
         assert_eq!(redis.command(&["CONFIG", "SET", name, value]), "+OK\r\n");
     }

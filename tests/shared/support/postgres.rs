@@ -483,7 +483,7 @@ fn template() -> PathBuf {
     cache.join(name)
 }
 
-fn program(name: &str) -> PathBuf {
+pub fn program(name: &str) -> PathBuf {
     if let Some(dir) = std::env::var_os("ONCEGATE_TEST_POSTGRES_BIN").filter(|dir| !dir.is_empty())
     {
         return Path::new(&dir).join(name);
@@ -517,7 +517,8 @@ fn as_server_user(program: impl AsRef<Path>) -> Command {
     command
 }
 
-fn server_dir() -> TempDir {
+/// Creates a directory that the server's user owns.
+pub fn server_dir() -> TempDir {
     let dir = data_dir("oncegate-postgres-");
     if geteuid().is_root() {
         chown(dir.path(), Some(NOBODY), Some(NOBODY)).unwrap();

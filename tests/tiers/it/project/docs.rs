@@ -17,6 +17,7 @@ use crate::support::{
     repo::{
         code_blocks, inline_code, list_files, read_repo_file, repo_root, subcommands, table_column,
     },
+    tls::TestCa,
 };
 
 const CLI_REFERENCE: &str = "docs/reference/cli.md";
@@ -45,6 +46,12 @@ fn configurations_are_valid() {
     write_key_files(dir.path());
     for secret in ["new.key", "store-password"] {
         fs::write(dir.path().join(secret), OTHER).unwrap();
+    }
+
+    let ca = TestCa::new();
+    ca.issue("tls", "localhost");
+    for file in ["tls.crt", "tls.key"] {
+        fs::copy(ca.path(file), dir.path().join(file)).unwrap();
     }
 
     let mut files = Vec::new();

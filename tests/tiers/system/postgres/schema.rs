@@ -12,7 +12,6 @@ use crate::support::{
     upstream::Upstream,
 };
 
-const GUIDE: &str = "docs/guides/postgresql.md";
 const REFERENCE: &str = "docs/reference/postgresql.md";
 
 #[test]
@@ -98,7 +97,7 @@ fn role_without_ddl_rights_works_with_the_documented_grants() {
         .defaults("retention = \"1h\"");
     expect_refusal(&config, "cannot create");
 
-    let blocks = code_blocks(GUIDE, "sql");
+    let blocks = code_blocks(REFERENCE, "sql");
     let script = blocks.iter().find(|block| block.contains("GRANT")).unwrap();
     let (create, grants) = script.split_once("\\i schema.sql").unwrap();
     postgres.sql(&format!(

@@ -130,7 +130,7 @@ fn unsafe_settings_are_reported_by_name() {
          zadd, zrem, zrange, zinter, zunion";
     assert!(acl_row.contains(missing), "{missing} in {acl_row}");
     // The suggested ACL matches the documented one.
-    let documented = read_repo_file("docs/guides/redis.md")
+    let documented = read_repo_file("docs/reference/redis.md")
         .lines()
         .find(|line| line.starts_with("ACL SETUSER oncegate"))
         .unwrap()
@@ -239,7 +239,7 @@ fn received_commands(redis: &RedisServer) -> BTreeSet<String> {
 fn documented_acl_matches_the_commands_sent() {
     let upstream = Upstream::payments();
     let documented = allowed_commands(
-        read_repo_file("docs/guides/redis.md")
+        read_repo_file("docs/reference/redis.md")
             .lines()
             .find(|line| line.starts_with("ACL SETUSER oncegate"))
             .unwrap(),

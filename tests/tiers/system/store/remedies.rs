@@ -51,8 +51,8 @@ fn printed_steps_turn_on_appendonly_and_keep_the_records() {
 
     let advice = advice(&config, "store persistence");
     let steps: Vec<_> = inline_code(&advice).collect();
-    let guide = read_repo_file("docs/guides/redis.md");
-    assert!(steps.iter().all(|step| guide.contains(step)), "{steps:?}");
+    let page = read_repo_file("docs/reference/redis.md");
+    assert!(steps.iter().all(|step| page.contains(step)), "{steps:?}");
     let [turn_on, show_progress, finished @ ..] = &steps[..] else {
         panic!("{advice}");
     };

@@ -199,8 +199,8 @@ fn clone_is_found_and_not_bypassed() {
 #[test]
 fn new_servers_are_found_with_the_least_privileges() {
     with_two_servers(|first, second| {
-        let guide = read_repo_file("docs/guides/redis.md");
-        let acl = guide.lines().find(|line| line.starts_with("ACL SETUSER"));
+        let page = read_repo_file("docs/reference/redis.md");
+        let acl = page.lines().find(|line| line.starts_with("ACL SETUSER"));
         let acl: Vec<_> = acl.unwrap().split(' ').collect();
         for server in [&first, &second] {
             match server {

@@ -1,7 +1,7 @@
 //! Tests `redis+sentinel://`: primary discovery and failover.
 
 use super::*;
-use crate::support::redis_topology::Sentinels;
+use crate::support::{page::Page, redis_topology::Sentinels};
 
 fn proxy_with_wait(redis: &Sentinels, upstream: &Upstream) -> ProxyBuilder {
     proxy_on(&redis.url(), upstream).set("store", "wait_replicas = 1")
@@ -23,6 +23,26 @@ fn forced_failovers_under_load_cause_no_loss_or_duplicates() {
             assert!(ready_after < Duration::from_secs(15), "{ready_after:?}");
             redis.wait_healthy();
         }
+    });
+    expect_replays(&proxy, &upstream, &load);
+}
+
+#[test]
+fn printed_example_loses_nothing_in_a_planned_failover() {
+    let example = Page::read("docs/reference/redis.md").section("Sentinel");
+    let file = example.configurations().remove(0);
+    let setting = file.lines().find(|line| line.starts_with("wait_replicas"));
+
+    let redis = Sentinels::start(2);
+    let upstream = Upstream::payments();
+    let proxy = proxy_on(&redis.url(), &upstream)
+        .set("store", setting.unwrap())
+        .start();
+
+    let load = under_load(&proxy, &upstream, || {
+        redis.failover();
+        redis.wait_healthy();
+        proxy.wait_ready();
     });
     expect_replays(&proxy, &upstream, &load);
 }
