@@ -15,7 +15,7 @@ use serde_json::Value;
 use crate::{
     bank::gunicorn,
     shop::Shop,
-    support::{proxy::Proxy, repo::code_blocks, report},
+    support::{page::Page, proxy::Proxy, repo::read_repo_file, report},
     tools,
 };
 
@@ -75,13 +75,11 @@ enum Mode {
 }
 
 impl Shop {
-    /// Starts oncegate with the file of the tutorial's step 1, or as step 5 edits it.
+    /// Starts oncegate with the file of the tutorial's step 2, or as step 5 edits it.
     fn oncegate(&self, mode: Mode) -> Proxy {
-        let script = code_blocks("docs/tutorial.md", "sh").remove(0);
-        let (_, file) = script.split_once("<<'END'\n").unwrap();
-        let file = file.strip_suffix("END\n").unwrap();
+        let file = Page::tutorial().configurations().remove(0);
         let file = match mode {
-            Mode::Shadow => file.to_owned(),
+            Mode::Shadow => file,
             Mode::Enforce => file.replace("mode = \"shadow\"\n", ""),
         };
 
@@ -90,7 +88,8 @@ impl Shop {
 
     /// Returns the command for a script in `visit/` whose customers connect to `address`.
     fn customer(&self, script: &str, address: SocketAddr) -> Command {
-        let functions = code_blocks("docs/guides/write-a-client.md", "js").concat();
+        let functions = read_repo_file("docs/examples/browser/post-once.js")
+            + &read_repo_file("docs/examples/browser/submit-order.js");
 
         let mut node = tools::node(&format!("../apps/visit/{script}"));
         node.env("SHOP", self.name)

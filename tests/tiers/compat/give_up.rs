@@ -1,5 +1,4 @@
-//! Runs the client and the configuration of `docs/guides/give-up.md` as they are printed there,
-//! behind nginx.
+//! Runs the client and the configuration in `docs/examples/saga/` behind nginx.
 
 use std::fs;
 
@@ -16,17 +15,16 @@ use crate::{
         http1::Address,
         port::ReservedPort,
         proxy::{ADMIN_TOKEN, Proxy},
-        repo::code_blocks,
+        repo::read_repo_file,
         sync::Latch,
         upstream::{Script, Upstream, incompressible_bytes},
     },
     tools,
 };
 
-const GUIDE: &str = "docs/guides/give-up.md";
 const BODY: &str = r#"{"order_id":17}"#;
 
-/// Calls the guide's function, and prints the action and the status of the response.
+/// Calls the example's function, and prints the action and the status of the response.
 const CALL: &str = r#"
 call = json.loads(input())
 connection = http.client.HTTPConnection(call["address"], timeout=30)
@@ -75,7 +73,7 @@ impl Deployment {
         let latch = Latch::new();
         let api = start_api(latch.clone());
 
-        let file = &code_blocks(GUIDE, "toml")[0];
+        let file = read_repo_file("docs/examples/saga/oncegate.toml");
         let builder = Proxy::builder(&api).route(file.split_once("[[route]]").unwrap().1);
         let dir = builder.dir().display().to_string();
         let proxy = builder
@@ -86,9 +84,8 @@ impl Deployment {
             .start();
 
         let port = ReservedPort::new();
-        let location = code_blocks("docs/guides/systemd.md", "nginx")
-            .concat()
-            .replace("/run/oncegate", &dir);
+        let location =
+            read_repo_file("docs/examples/nginx-socket.conf").replace("/run/oncegate", &dir);
         let site = format!(
             "log_format keys '$http_idempotency_key $status';
             server {{
@@ -121,7 +118,7 @@ impl Deployment {
     }
 
     fn give_up_within(&self, step: Step, seconds: u32) -> Client {
-        let program = code_blocks(GUIDE, "python").concat() + CALL;
+        let program = read_repo_file("docs/examples/saga/give_up.py") + CALL;
         let client = Client::spawn(tools::python().args(["-c", &program]));
         client.begin(&json!({
             "address": self.relay.address().to_string(),

@@ -1,5 +1,5 @@
-//! Runs every client through the same faults, and compares the results with the table in the
-//! documentation.
+//! Runs every client through the same faults, and compares the results with the table in
+//! `clients/results.md`.
 
 use std::{
     process::Command,
@@ -20,7 +20,8 @@ use crate::{
     },
 };
 
-const PAGE: &str = "docs/guides/clients.md";
+const GUIDE: &str = "docs/guides/write-a-client.md";
+const RESULTS: &str = "tests/tiers/compat/clients/results.md";
 
 /// A proxy, and the unreliable network between it and the client.
 struct Endpoint {
@@ -131,14 +132,15 @@ fn cell(shop: &Shop, executions: u64, scenario: impl FnOnce() -> String) -> Stri
 /// Checks the table row named `name`. `settings` are the documented lines of `[defaults]` that the
 /// client needs.
 fn check_row(name: &str, client: &Client, settings: &[&str], recipe: &str) {
-    let (mut shop, page, documentation) = (Shop::start(), web_page(), read_repo_file(PAGE));
+    let documentation = read_repo_file(GUIDE) + &read_repo_file(RESULTS);
+    let (mut shop, page) = (Shop::start(), web_page());
     let mut config = shop
         .proxy()
         .set("cors", &format!("allow_origins = [{:?}]", page.url()));
     for setting in settings {
         assert!(
             documentation.contains(setting),
-            "{PAGE} does not mention {setting}"
+            "{GUIDE} does not mention {setting}"
         );
         config = config.defaults(setting);
     }
@@ -174,12 +176,16 @@ fn check_row(name: &str, client: &Client, settings: &[&str], recipe: &str) {
     let row = format!("| {name} | {} |", cells.join(" | "));
     assert!(
         documentation.lines().any(|line| line == row),
-        "{PAGE} lacks this row:\n{row}"
+        "{RESULTS} lacks this row:\n{row}"
     );
 }
 
-fn recipe(language: &str) -> String {
-    code_blocks("docs/guides/write-a-client.md", language).remove(0)
+fn post_once() -> String {
+    read_repo_file("docs/examples/browser/post-once.js")
+}
+
+fn curl_script() -> String {
+    read_repo_file("docs/examples/pay.sh")
 }
 
 #[test]
@@ -236,12 +242,12 @@ fn axios() {
 
 #[test]
 fn curl() {
-    check_row("curl", &Client::python("curl"), &[], &recipe("sh"));
+    check_row("curl", &Client::python("curl"), &[], &curl_script());
 }
 
 #[test]
 fn chromium() {
-    check_row("Chromium", &Client::node("Chromium"), &[], &recipe("js"));
+    check_row("Chromium", &Client::node("Chromium"), &[], &post_once());
 }
 
 /// The payment reuses the connection of the page. If that closed without a byte, Chromium would
@@ -257,7 +263,7 @@ fn chromium_with_a_new_key_for_each_retry_fails_a_drill() {
     let proxy = Proxy::builder(&upstream).start();
     let mut drill = Drill::start(proxy.address(), 1, &[]);
 
-    let recipe = recipe("js").replace(r#"-Key": key"#, r#"-Key": crypto.randomUUID()"#);
+    let recipe = post_once().replace(r#"-Key": key"#, r#"-Key": crypto.randomUUID()"#);
     Client::node("Chromium").pay(&json!({
         "url": drill.url, "origin": drill.url, "token": "a", "amount": 1, "recipe": recipe
     }));
@@ -295,7 +301,7 @@ fn documented_function_keeps_retrying_until_a_probe_recovers() {
     let proxy = Proxy::builder(&upstream).defaults(probe).start();
 
     let url = format!("http://127.0.0.1:{}", proxy.port());
-    let call = json!({ "url": url, "token": "a", "amount": 1, "recipe": recipe("js") });
+    let call = json!({ "url": url, "token": "a", "amount": 1, "recipe": post_once() });
     assert_eq!(
         (
             Client::node("Node.js").pay(&call).as_str(),
@@ -313,7 +319,7 @@ fn documented_function_retries_the_errors_of_a_load_balancer() {
         exchange.respond(status, &[], br#"{"id": "pay_1"}"#);
     }));
 
-    let call = json!({ "url": balancer.url(), "token": "a", "amount": 1, "recipe": recipe("js") });
+    let call = json!({ "url": balancer.url(), "token": "a", "amount": 1, "recipe": post_once() });
     assert_eq!(Client::node("Node.js").pay(&call), "pay_1");
 }
 
@@ -346,7 +352,7 @@ fn documented_function_returns_no_refusal_after_an_attempt_that_may_have_execute
             exchange.respond(status, header.as_slice(), br#"{"error":{"code":"denied"}}"#);
         }));
 
-        let call = json!({ "url": server.url(), "amount": 1, "recipe": recipe("js") });
+        let call = json!({ "url": server.url(), "amount": 1, "recipe": post_once() });
         assert_eq!(client.pay(&call), expected, "{first:?}");
     }
 }
@@ -362,7 +368,7 @@ fn printed_clients_take_no_login_page_for_a_success() {
     }));
     let url = server.url();
 
-    let call = json!({ "url": url, "origin": url, "amount": 1, "recipe": recipe("js") });
+    let call = json!({ "url": url, "origin": url, "amount": 1, "recipe": post_once() });
     for name in ["Node.js", "Chromium"] {
         assert_eq!(Client::node(name).pay(&call), "Error: outcome unknown");
     }
@@ -370,11 +376,12 @@ fn printed_clients_take_no_login_page_for_a_success() {
     let tutorial = code_blocks("docs/tutorial.md", "sh").concat();
     let (_, pay) = tutorial.split_once("cat > pay <<'END'").unwrap();
     let (pay, _) = pay.split_once("END").unwrap();
-    for script in [pay, &recipe("sh").replace("https://api.example.com", &url)] {
+    for script in [pay, &curl_script().replace("https://api.example.com", &url)] {
         let without_retries = format!("curl() {{ command curl \"$@\" --retry 0; }}\n{script}");
         let output = Command::new("sh")
             .args(["-c", &without_retries, "pay", "alice", "key", "order"])
             .envs([("ONCEGATE_DRILL_URL", &*url), ("no_proxy", "*")])
+            .env("KEY", "key")
             .output()
             .unwrap();
         assert_eq!(output.status.code(), Some(TOO_MANY_REDIRECTS), "{output:?}");
@@ -384,7 +391,7 @@ fn printed_clients_take_no_login_page_for_a_success() {
 #[test]
 fn documented_function_sends_nothing_without_a_key() {
     let upstream = Upstream::payments();
-    let without_key = format!("(url) => ({})(url, 'a', {{}})", recipe("js"));
+    let without_key = format!("(url) => ({})(url, 'a', {{}})", post_once());
 
     let call = json!({ "url": upstream.url(), "recipe": without_key });
     let result = Client::node("Node.js").pay(&call);

@@ -9,15 +9,16 @@ use crate::{
     support::{
         client::Req,
         proxy::Proxy,
-        repo::code_blocks,
+        repo::read_repo_file,
         upstream::{Exchange, Script, Upstream},
     },
 };
 
 const FIRST_KEY: &str = "first-key";
 
-fn printed_code() -> String {
-    code_blocks("docs/guides/write-a-client.md", "js").concat()
+fn example_code() -> String {
+    read_repo_file("docs/examples/browser/post-once.js")
+        + &read_repo_file("docs/examples/browser/submit-order.js")
 }
 
 /// A customer with one order.
@@ -49,7 +50,7 @@ impl Customer {
         call["url"] = json!(self.url);
         call["key"] = json!(FIRST_KEY);
         if call["recipe"].is_null() {
-            call["recipe"] = json!(printed_code());
+            call["recipe"] = json!(example_code());
         }
         self.client.pay(&call)
     }
@@ -152,7 +153,7 @@ fn faults_in_two_tabs(api: &Upstream, mut call: Value) -> String {
 fn random_checkouts_in_two_tabs_are_each_paid_once() {
     let api = start_api();
 
-    let faults = faults_in_two_tabs(&api, json!({ "recipe": printed_code(), "orders": 150 }));
+    let faults = faults_in_two_tabs(&api, json!({ "recipe": example_code(), "orders": 150 }));
 
     assert_eq!(faults, "no fault");
     assert_eq!(api.executions_total(), 150);
@@ -160,7 +161,7 @@ fn random_checkouts_in_two_tabs_are_each_paid_once() {
 
 #[test]
 fn random_checkouts_expose_tabs_with_their_own_copies_and_random_keys() {
-    let recipe = printed_code().replace("`r-${key}`", "`r-${Math.random()}`");
+    let recipe = example_code().replace("`r-${key}`", "`r-${Math.random()}`");
     let call = json!({ "recipe": recipe, "orders": 100, "usesCopies": true });
 
     let faults = faults_in_two_tabs(&start_api(), call);
@@ -274,7 +275,7 @@ fn key_is_kept_after_response_not_stored() {
 
 #[test]
 fn charge_that_ends_in_500_is_made_once_at_each_step_of_the_rollout() {
-    let without_retries = printed_code().replace("attempts = 8", "attempts = 1");
+    let without_retries = example_code().replace("attempts = 8", "attempts = 1");
 
     for (mode, recipe, expected) in [
         (
@@ -284,7 +285,7 @@ fn charge_that_ends_in_500_is_made_once_at_each_step_of_the_rollout() {
         ),
         (
             "mode = 'enforce'",
-            printed_code(),
+            example_code(),
             "500 executed for valid, new keys: 0",
         ),
     ] {

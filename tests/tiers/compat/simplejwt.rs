@@ -1,4 +1,4 @@
-//! Django REST framework with simplejwt, and oncegate, both configured as the guide prints.
+//! Django REST framework with simplejwt, and oncegate, both configured as the reference prints.
 
 use std::fs;
 
@@ -14,20 +14,20 @@ use crate::{
     },
 };
 
-const GUIDE: &str = "docs/guides/caller-scope.md";
+const PAGE: &str = "docs/reference/callers.md";
 const SECRET: &str = "2f6c1e0b9a8d47c3b5e4f7a1d0c9b8e62f6c1e0b9a8d47c3b5e4f7a1d0c9b8e6";
 
 fn start_as_printed() -> (Shop, Proxy) {
     let shop = Shop::with_variables(vec![
         ("JWT_SIGNING_KEY", SECRET.to_owned()),
-        ("SHOP_SETTINGS", code_blocks(GUIDE, "python").remove(0)),
+        ("SHOP_SETTINGS", code_blocks(PAGE, "python").remove(0)),
     ]);
 
     let config = shop
         .proxy()
         .env("JWT_SIGNING_KEY", SECRET)
         .env("ONCEGATE_UPSTREAM", &shop.url());
-    let blocks = code_blocks(GUIDE, "toml fragment");
+    let blocks = code_blocks(PAGE, "toml fragment");
     let file = blocks.iter().find(|block| block.contains("secret ="));
     fs::write(config.dir().join("oncegate.toml"), file.unwrap()).unwrap();
 

@@ -9,15 +9,16 @@ use sha2::{Digest, Sha256};
 use crate::{
     support::{
         client::Req,
+        page::Page,
         proxy::Proxy,
-        repo::code_blocks,
+        repo::read_repo_file,
         tls::TestCa,
         upstream::{Exchange, Request, Script, Upstream},
     },
     tools,
 };
 
-const GUIDE: &str = "docs/guides/vendor-apis.md";
+const AWS_URL: &str = "https://sms-voice.us-east-1.amazonaws.com";
 
 struct Vendor {
     api: Upstream,
@@ -48,8 +49,9 @@ impl Vendor {
             .env("HTTPS_PROXY", "http://127.0.0.1:9");
 
         let file = file
-            .replace("https://api.vendor.example", &self.api.https_url())
-            .replace("127.0.0.1:8080", "127.0.0.1:0");
+            .replace(AWS_URL, &self.api.https_url())
+            .replace("http://127.0.0.1:9000", &self.api.https_url())
+            .replace("127.0.0.1:8082", "127.0.0.1:0");
         fs::write(config.dir().join("oncegate.toml"), file).unwrap();
 
         Proxy::spawn_with(&config, &["run", "--admin", "127.0.0.1:0"])
@@ -112,12 +114,12 @@ fn is_authorized(request: &Request) -> bool {
 }
 
 fn printed_file() -> String {
-    code_blocks(GUIDE, "toml").remove(0)
+    Page::guide("vendor-apis").configurations().remove(0)
 }
 
-fn printed_hook(proxy: &Proxy) -> String {
+fn example_hook(proxy: &Proxy) -> String {
     let address = proxy.address().tcp().to_string();
-    code_blocks(GUIDE, "python")[0].replace("127.0.0.1:8080", &address)
+    read_repo_file("docs/examples/aws/hooks.py").replace("127.0.0.1:8082", &address)
 }
 
 fn url(proxy: &Proxy) -> String {
@@ -175,10 +177,10 @@ fn vendor_answers_404_without_the_host_setting() {
 }
 
 #[test]
-fn signature_is_valid_only_with_the_printed_hook() {
+fn signature_is_valid_only_with_the_example_hook() {
     let vendor = Vendor::start();
     let proxy = vendor.oncegate(&printed_file());
-    let hook = printed_hook(&proxy);
+    let hook = example_hook(&proxy);
 
     assert_eq!(job(["botocore", &url(&proxy), "", "without-hook"]), "403");
 
@@ -193,7 +195,7 @@ fn signature_is_valid_only_with_the_printed_hook() {
 fn jobs_that_share_a_client_each_send_their_own_key() {
     let vendor = Vendor::start();
     let proxy = vendor.oncegate(&printed_file());
-    let (vendor_url, hook) = (vendor.api.https_url(), printed_hook(&proxy));
+    let (vendor_url, hook) = (vendor.api.https_url(), example_hook(&proxy));
 
     let together = job(["botocore", &vendor_url, &hook, "a,b"]);
     let retries = ["a", "b"].map(|key| job(["botocore", &vendor_url, &hook, key]));
@@ -205,8 +207,8 @@ fn jobs_that_share_a_client_each_send_their_own_key() {
 #[test]
 fn throttled_call_is_sent_again_with_the_aws_route() {
     let vendor = Vendor::start();
-    let proxy = vendor.oncegate(&(printed_file() + &code_blocks(GUIDE, "toml fragment")[0]));
-    let (vendor_url, hook) = (vendor.api.https_url(), printed_hook(&proxy));
+    let proxy = vendor.oncegate(&read_repo_file("docs/examples/aws/oncegate.toml"));
+    let (vendor_url, hook) = (vendor.api.https_url(), example_hook(&proxy));
     let attempt = || job(["botocore", &vendor_url, &hook, "k"]);
 
     vendor.api.set_script(Script::on_request(|exchange| {

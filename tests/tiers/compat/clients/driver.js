@@ -28,7 +28,7 @@ async function axios({ url, token, key = randomUUID(), amount }) {
 
 /** Runs in Node.js or in the page. Calls the documented `postOnce` function, with shorter delays between attempts. */
 async function documentedFetch({ url, token, key, amount, recipe }) {
-  const postOnce = new Function("setTimeout", `return ${recipe}`)((resolve) => setTimeout(resolve, 100));
+  const postOnce = new Function("setTimeout", `return (${recipe})`)((resolve) => setTimeout(resolve, 100));
   try {
     const response = await postOnce(`${url}/payments`, token, { amount }, key);
     const body = await response.json();

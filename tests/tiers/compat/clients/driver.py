@@ -88,12 +88,11 @@ def urllib3_client(call):
 def curl(call):
     """Runs the documented script, with fewer retries."""
     script = """
-        openssl() { echo "$TEST_KEY"; }
         curl() { command curl -q "$@" --silent --retry 2 --retry-delay 1 --output "$OUTPUT"; }
     """
     script += call["recipe"].replace("4200", str(call["amount"])).replace("https://api.example.com", call["url"])
     with tempfile.NamedTemporaryFile() as output:
-        variables = {"TOKEN": call["token"], "TEST_KEY": call.get("key", str(uuid.uuid4())), "OUTPUT": output.name}
+        variables = {"TOKEN": call["token"], "KEY": call.get("key", str(uuid.uuid4())), "OUTPUT": output.name}
         code = subprocess.run(["sh", "-c", script], env=os.environ | variables, check=False).returncode
         body = json.load(output)
     return body["id"] if code == 0 else f"exit {code} {body['error']['code']}"

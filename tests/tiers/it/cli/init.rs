@@ -127,9 +127,9 @@ fn offered_route_accepts_only_the_keys_of_the_documented_clients() {
 }
 
 #[test]
-fn guide_prints_the_offered_key_pattern() {
-    let guide = read_repo_file("docs/guides/give-up.md");
-    assert!(guide.contains(&offered("key.pattern")));
+fn saga_example_has_the_offered_key_pattern() {
+    let example = read_repo_file("docs/examples/saga/oncegate.toml");
+    assert!(example.contains(&offered("key.pattern")));
 }
 
 #[test]

@@ -12,6 +12,7 @@ use serde_json::Value;
 
 use crate::support::{
     encryption::{OTHER, write_key_files},
+    jwt::{Signer, jwks},
     page::Page,
     proxy::{run_cli, run_cli_in},
     repo::{
@@ -47,6 +48,7 @@ fn configurations_are_valid() {
     for secret in ["new.key", "store-password"] {
         fs::write(dir.path().join(secret), OTHER).unwrap();
     }
+    fs::write(dir.path().join("jwks.json"), jwks(&[&Signer::es256("a")])).unwrap();
 
     let ca = TestCa::new();
     ca.issue("tls", "localhost");

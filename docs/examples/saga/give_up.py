@@ -1,0 +1,58 @@
+"""Cancels an operation, and says what to do next. See docs/guides/give-up.md."""
+
+import collections
+import http.client
+import json
+import time
+
+Response = collections.namedtuple("Response", "status headers body")
+
+
+def give_up(connection, method, path, headers, body, deadline):
+    """Returns "cancelled", "compensate" or "escalate", and the last Response, if there was one.
+
+    Pass an HTTPSConnection with a timeout, and the original request with its key. `deadline` is a Unix time, which
+    should leave room for the route's `lease` and any `probe.settle`.
+
+    An operator who resolves an unknown outcome as executed must give `--status`, or the result is "escalate".
+    """
+    response, delay = None, 0.5
+    while True:
+        try:
+            connection.request(method, path, body, {**headers, "Idempotency-Cancel": "true"})
+            reply = connection.getresponse()
+            response = Response(reply.status, reply.headers, reply.read())
+            if action := decide(response):
+                return action, response
+        except (OSError, http.client.HTTPException):
+            pass
+        finally:
+            connection.close()  # The next request reconnects.
+
+        remaining = deadline - time.time()
+        if remaining <= 0:
+            return "escalate", response
+        time.sleep(min(delay, remaining))
+        delay = min(2 * delay, 30)
+
+
+def decide(response):
+    """Returns None if the cancellation must be repeated."""
+    status, outcome = response.status, response.headers["Idempotency-Status"]
+    try:
+        problem = json.loads(response.body)
+        problem_type = problem["error"]["code"]
+    except (ValueError, LookupError, TypeError):
+        problem_type = None
+
+    if outcome == "cancelled":
+        return "cancelled"
+    if outcome == "executed" and problem_type == "response-not-stored":
+        status = problem.get("original_status", status)
+    if outcome in ("executed", "replayed", "unrecorded") and 200 <= status < 300:
+        return "compensate"
+    if outcome in ("in-progress", "unknown"):
+        return None
+    if outcome in (None, "not-executed") and status in (502, 503, 504):
+        return None
+    return "escalate"
