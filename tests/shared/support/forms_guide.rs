@@ -1,6 +1,6 @@
 //! The file of the guide on HTML forms.
 
-use crate::repo::code_blocks;
+use crate::repo::{code_blocks, read_repo_file};
 
 pub const PAGE: &str = "docs/guides/html-forms.md";
 
@@ -9,7 +9,9 @@ pub const QUERY_CONDITION: &str = r#"when = ["query:main_page=checkout_process"]
 
 /// Returns the file as printed, in shadow mode.
 pub fn file() -> String {
-    code_blocks(PAGE, "toml").remove(0)
+    let example = read_repo_file("config/forms.toml");
+    let (_comment, file) = example.split_once("\n\n").unwrap();
+    file.to_owned()
 }
 
 pub fn enforcing_file() -> String {
@@ -18,7 +20,7 @@ pub fn enforcing_file() -> String {
 
 /// Applies the printed diff of the optional step to `file`.
 pub fn with_optional_step(file: &str) -> String {
-    let diff = code_blocks(PAGE, "diff").remove(0);
+    let diff = code_blocks(PAGE, "diff").pop().unwrap();
     let lines_with = |sign| -> String {
         let lines = diff.split_inclusive('\n');
         lines.filter_map(|line| line.strip_prefix(sign)).collect()

@@ -1,5 +1,5 @@
 //! A SOAP service and a GraphQL server, each with a lookup service, behind the routes that their
-//! guides show.
+//! examples show.
 
 use std::{
     collections::BTreeSet, net::SocketAddr, path::PathBuf, process::Command, sync::Mutex, thread,
@@ -21,7 +21,7 @@ use crate::{
         client::{Req, Response, parallel},
         http1::Address,
         port::ReservedPort,
-        repo::{code_blocks, repo_root},
+        repo::{read_repo_file, repo_root},
         upstream::Request,
     },
     tools,
@@ -83,9 +83,9 @@ impl Service {
             .collect()
     }
 
-    /// Puts oncegate in front of the service, with the routes of the first file in `guide`.
-    fn deploy(self, guide: &str, lookup: SocketAddr) -> Deployment<Self> {
-        let file = code_blocks(guide, "toml")[0].replace("127.0.0.1:9500", &lookup.to_string());
+    /// Puts oncegate in front of the service, with the routes of the file `example`.
+    fn deploy(self, example: &str, lookup: SocketAddr) -> Deployment<Self> {
+        let file = read_repo_file(example).replace("127.0.0.1:9500", &lookup.to_string());
         Deployment::start(
             self,
             Some(
@@ -149,7 +149,7 @@ fn every_soap_transfer_is_made_exactly_once() {
         .arg(repo_root().join("docs/examples/lookup_service.py"))
         .arg(service.database());
     let _lookup = Server::start(lookup.arg(port.address.port().to_string()), port.address);
-    let deployment = service.deploy("docs/guides/soap.md", port.address);
+    let deployment = service.deploy("docs/examples/soap.toml", port.address);
 
     let mut clients = tools::python();
     clients.args([
@@ -231,7 +231,7 @@ fn every_identical_graphql_mutation_is_made_exactly_once() {
         &mut service.gunicorn("graphql_bank:lookup", port.address),
         port.address,
     );
-    let deployment = service.deploy("docs/guides/graphql.md", port.address);
+    let deployment = service.deploy("docs/examples/graphql.toml", port.address);
     let (transfers, others) = thread::scope(|scope| {
         let others = scope.spawn(|| {
             parallel(UNSTAMPED, |index| {

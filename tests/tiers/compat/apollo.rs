@@ -1,4 +1,4 @@
-//! Apollo Client and Apollo Server, with the file in the GraphQL guide between them. Only its
+//! Apollo Client and Apollo Server, with the example file for GraphQL between them. Only its
 //! addresses are changed.
 
 use serde_json::{Value, json};
@@ -15,7 +15,7 @@ use crate::{
         metrics::Scrape,
         port::ReservedPort,
         proxy::{Proxy, ProxyBuilder},
-        repo::code_blocks,
+        repo::read_repo_file,
     },
     tools,
 };
@@ -49,7 +49,7 @@ impl Deployment {
         command.arg(lookup.address.port().to_string());
         let server = Server::start(&mut command, lookup.address);
 
-        let file = code_blocks("docs/guides/graphql.md", "toml").remove(0);
+        let file = read_repo_file("docs/examples/graphql.toml");
         let file = file.replace("127.0.0.1:9500", &lookup.address.to_string());
         let (_, routes) = file.split_once("[[route]]").unwrap();
 
@@ -143,7 +143,7 @@ fn every_client_gets_the_result_of_one_execution() {
                     Loss::NotFound if mode != Mode::NewHash => continue,
                     Loss::NotFound => deployment.client_relay.lose_reply_to(HASH),
                     Loss::Result => deployment.client_relay.lose_reply_to(executing_request),
-                    // The guide's file has a probe only for transfers.
+                    // The example has a probe only for transfers.
                     Loss::UpstreamResult if operation != "CreateTransfer" => continue,
                     Loss::UpstreamResult => deployment.api_relay.lose_reply_to(executing_request),
                 }

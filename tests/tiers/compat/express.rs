@@ -4,7 +4,7 @@ use crate::{
     reverse_proxies::ReverseProxy,
     server::Server,
     support::{
-        client::Req, http1::Address, port::ReservedPort, proxy::ProxyBuilder, repo::code_blocks,
+        client::Req, http1::Address, port::ReservedPort, proxy::ProxyBuilder, repo::read_repo_file,
     },
     tools,
 };
@@ -70,11 +70,11 @@ fn nginx_behind_oncegate_still_compresses() {
 
 /// Applies the guide's recipe for Stripe.
 fn stripe_recipe(builder: ProxyBuilder) -> ProxyBuilder {
-    let file = &code_blocks("docs/guides/webhooks.md", "toml")[0];
+    let file = read_repo_file("docs/examples/webhooks.toml");
     let health_uri = file.lines().find(|line| line.starts_with("health_uri"));
     builder
         .set("upstream", health_uri.unwrap())
-        .route(file.split_once("[[route]]").unwrap().1)
+        .route(file.split("[[route]]").nth(1).unwrap())
 }
 
 #[test]

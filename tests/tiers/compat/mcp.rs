@@ -1,4 +1,4 @@
-//! Runs the MCP files in the JSON-RPC guide with the clients and servers of the TypeScript and
+//! Runs the example file for MCP with the clients and servers of the TypeScript and
 //! Python SDKs, changing only the addresses. The SDKs give every attempt a new `id`.
 
 use std::process::Command;
@@ -14,20 +14,23 @@ use crate::{
         http1::Address,
         port::ReservedPort,
         proxy::{Proxy, ProxyBuilder},
-        repo::code_blocks,
+        repo::read_repo_file,
     },
     tools,
 };
 
-const GUIDE: &str = "docs/guides/json-rpc.md";
+const EXAMPLE: &str = "docs/examples/mcp.toml";
 
 fn printed_routes() -> String {
-    let files = code_blocks(GUIDE, "toml");
-    let routes: Vec<&str> = files[1..]
-        .iter()
-        .map(|file| file.split_once("[[route]]").unwrap().1)
-        .collect();
-    routes.join("[[route]]")
+    let file = read_repo_file(EXAMPLE);
+    file.split_once("[[route]]").unwrap().1.to_owned()
+}
+
+/// Returns the lookup service's result, which the example shows in a comment.
+fn printed_result() -> String {
+    let file = read_repo_file(EXAMPLE);
+    let comment = file.lines().find(|line| line.starts_with("# {"));
+    comment.unwrap().trim_start_matches("# ").to_owned()
 }
 
 #[derive(Clone, Copy)]
@@ -72,7 +75,7 @@ impl Deployment {
         let mut command = sdk.command("server");
         command.arg(server_port.address.port().to_string());
         command.arg(lookup_port.address.port().to_string());
-        command.args(code_blocks(GUIDE, "json"));
+        command.arg(printed_result());
         let server = Server::start(command.arg(response_format), server_port.address);
         let before_server = FaultRelay::start(Address::Tcp(server_port.address));
 

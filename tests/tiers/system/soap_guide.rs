@@ -1,4 +1,4 @@
-//! Runs the file in the SOAP guide with the example lookup service, changing only the port and
+//! Runs the example file for SOAP with the example lookup service, changing only the port and
 //! `settle`.
 
 use std::{net::TcpStream, process::Command, sync::Mutex};
@@ -11,7 +11,7 @@ use crate::support::{
     metrics::Scrape,
     port::ReservedPort,
     proxy::Proxy,
-    repo::{code_blocks, read_repo_file, repo_root},
+    repo::{read_repo_file, repo_root},
     upstream::{Script, Upstream},
 };
 
@@ -106,7 +106,7 @@ fn faults_are_resolved_by_the_example_lookup_service() {
             .spawn()
             .unwrap(),
     );
-    let file = code_blocks("docs/guides/soap.md", "toml")[0]
+    let file = read_repo_file("docs/examples/soap.toml")
         .replace("9500", &service_port)
         .replace("\"2m\"", "\"0s\"");
     let proxy = Proxy::builder(&api)

@@ -1,4 +1,4 @@
-// Calls a mutation with Apollo Client, set up as the GraphQL guide describes.
+// Calls a mutation with Apollo Client, set up as the GraphQL guide and its example describe.
 
 const { createHash } = require("node:crypto");
 const { ApolloClient, ApolloLink, HttpLink, InMemoryCache, gql } = require("@apollo/client");

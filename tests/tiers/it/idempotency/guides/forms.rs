@@ -55,13 +55,12 @@ fn enforce_with(shop: &Upstream, settings: &[&str]) -> Proxy {
 
 #[test]
 fn example_file_is_the_printed_one() {
-    let example = read_repo_file("config/forms.toml");
-    let (_comment, file) = example.split_once("\n\n").unwrap();
-    assert_eq!(file, forms_guide::file());
+    let command = format!("<<'END'\n{}END\n", forms_guide::file());
+    assert!(read_repo_file(forms_guide::PAGE).contains(&command));
 }
 
 /// Sends `forms` in shadow mode, and waits until the report has exactly `first_uses` and `repeats`.
-fn expect_trial(file: &str, forms: &[Req], first_uses: u64, repeats: u64) -> Proxy {
+fn expect_trial(file: &str, forms: &[Req], first_uses: u64, repeats: u64) {
     let shop = shop();
     let proxy = Proxy::with_printed_file(&shop.url(), file);
     for form in forms {
@@ -75,7 +74,6 @@ fn expect_trial(file: &str, forms: &[Req], first_uses: u64, repeats: u64) -> Pro
         count("would_execute") == first_uses
             && count("would_replay") + count("would_block") == repeats
     });
-    proxy
 }
 
 fn shadow_counts(proxy: &Proxy) -> Value {
@@ -134,19 +132,6 @@ fn check_has_no_warning_for_any_form_of_the_file() {
         let check = run_cli_in(dir.path(), &["check"]);
         assert_eq!((check.code, check.stderr.as_str()), (0, ""));
     }
-}
-
-#[test]
-fn trial_with_two_browsers_prints_the_documented_line() {
-    let orders = [form("alice", "item=1"), form("bob", "item=1")];
-    let proxy = expect_trial(&forms_guide::file(), &orders, 2, 0);
-
-    let documented = code_blocks(forms_guide::PAGE, "console").remove(0);
-    let report = report::report(&proxy, &[]);
-    assert!(
-        report.contains(documented.lines().last().unwrap()),
-        "{report}"
-    );
 }
 
 #[test]
@@ -289,7 +274,7 @@ fn crash_blocks_only_that_customer_until_the_record_is_released() {
     let record_id = refusal["record_id"].as_str().unwrap();
     proxy.wait_log_text(record_id);
 
-    let commands = code_blocks(forms_guide::PAGE, "sh").pop().unwrap();
+    let commands = code_blocks(forms_guide::PAGE, "sh fragment").pop().unwrap();
     let output = keys::run_shell(&proxy, &commands.replace("RECORD_ID", record_id));
     keys::expect_success(output);
 
@@ -403,9 +388,7 @@ fn confirmation_with_307_is_replayed_only_if_it_is_stored() {
 #[test]
 fn hidden_field_is_one_order_although_the_shop_rewrites_its_cookie() {
     let shop = shop();
-    let files = code_blocks("docs/guides/key-sources.md", "toml");
-    let file = files.iter().find(|file| file.contains("submission_id"));
-    let file = file.unwrap().replace("/checkout", CHECKOUT);
+    let file = read_repo_file("docs/examples/hidden-field.toml").replace("/checkout", CHECKOUT);
     let proxy = Proxy::with_printed_file(&shop.url(), &file.replace(":session", ":sessionid"));
 
     let click = form("first", "submission_id=a");

@@ -1,4 +1,4 @@
-//! Runs the file in the guide to GraphQL, changing only the addresses.
+//! Runs the example file for GraphQL, changing only the addresses.
 
 use std::sync::{Arc, Mutex};
 
@@ -8,11 +8,11 @@ use crate::support::{
     client::Req,
     probe::not_found,
     proxy::Proxy,
-    repo::code_blocks,
+    repo::read_repo_file,
     upstream::{Script, Upstream},
 };
 
-/// Starts the guide's file. The API responds with 200 and the request's `X-Reply`. The lookup
+/// Starts the example file. The API responds with 200 and the request's `X-Reply`. The lookup
 /// service finds the stamps that the API has received.
 fn start() -> (Upstream, Upstream, Proxy) {
     let received = Arc::new(Mutex::new(String::new()));
@@ -38,7 +38,7 @@ fn start() -> (Upstream, Upstream, Proxy) {
             not_found(exchange);
         }
     }));
-    let file = code_blocks("docs/guides/graphql.md", "toml")[0]
+    let file = read_repo_file("docs/examples/graphql.toml")
         .replace("http://127.0.0.1:9500", &lookup.url());
     let proxy = Proxy::builder(&api)
         .route(file.split_once("[[route]]").unwrap().1)

@@ -1,4 +1,4 @@
-//! Runs the JSON-RPC file in its guide, changing only the addresses. The `compat` tier runs the
+//! Runs the example file for JSON-RPC, changing only the addresses. The `compat` tier runs the
 //! file for MCP.
 
 use std::sync::{Arc, Mutex};
@@ -9,13 +9,13 @@ use crate::support::{
     client::Req,
     probe::not_found,
     proxy::Proxy,
-    repo::code_blocks,
+    repo::read_repo_file,
     upstream::{Script, Upstream},
 };
 
 const JSON: [(&str, &str); 1] = [("Content-Type", "application/json")];
 
-/// The guide's file in front of an API and its lookup service.
+/// The example file in front of an API and its lookup service.
 struct Deployment {
     /// Executes each request, and then responds with its `X-Reply`, or closes the connection if it
     /// has none.
@@ -51,7 +51,7 @@ impl Deployment {
             }
         }));
 
-        let file = &code_blocks("docs/guides/json-rpc.md", "toml")[0];
+        let file = read_repo_file("docs/examples/json-rpc.toml");
         let file = file.replace("http://127.0.0.1:9500", &lookup.url());
         let (_, routes) = file.split_once("[[route]]").unwrap();
         let proxy = Proxy::builder(&api).route(routes).start();

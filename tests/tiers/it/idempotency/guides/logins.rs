@@ -2,7 +2,12 @@
 
 use serde_json::json;
 
-use crate::support::{client::Req, proxy::Proxy, repo::code_blocks, upstream::Upstream};
+use crate::support::{
+    client::Req,
+    proxy::Proxy,
+    repo::{code_blocks, read_repo_file},
+    upstream::Upstream,
+};
 
 #[test]
 fn only_the_login_is_forwarded_with_a_key_and_no_user() {
@@ -10,9 +15,9 @@ fn only_the_login_is_forwarded_with_a_key_and_no_user() {
         ("graphql", "/graphql", "operationName", "Login"),
         ("json-rpc", "/rpc", "method", "login"),
     ] {
+        let file = read_repo_file(&format!("docs/examples/{guide}.toml"));
         let guide = format!("docs/guides/{guide}.md");
         let login_route = code_blocks(&guide, "toml fragment").remove(0);
-        let file = code_blocks(&guide, "toml").remove(0);
         let api = Upstream::payments();
         let proxy = Proxy::builder(&api)
             .route(login_route.split_once("[[route]]").unwrap().1)

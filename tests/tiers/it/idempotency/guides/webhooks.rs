@@ -1,5 +1,5 @@
-//! The recipes in `docs/guides/webhooks.md`, in front of a handler that verifies each sender's
-//! signature.
+//! The recipes in `docs/examples/webhooks.toml`, in front of a handler that verifies each
+//! sender's signature.
 
 use std::io::Write as _;
 
@@ -13,7 +13,7 @@ use crate::support::{
     keys::expect_success,
     metrics::Scrape,
     proxy::{Proxy, run_cli},
-    repo::code_blocks,
+    repo::{code_blocks, read_repo_file},
     scripts::execute_and_disconnect,
     shadow::{PAY, send_and_count, shadow_stats},
     sync::Latch,
@@ -32,21 +32,19 @@ enum Sender {
 }
 
 impl Sender {
-    fn path(self) -> String {
-        format!("/webhooks/{self:?}").to_lowercase()
+    fn name(self) -> String {
+        format!("{self:?}").to_lowercase()
     }
 
-    /// Starts a working handler, and a proxy with this sender's route from the guide.
+    fn path(self) -> String {
+        format!("/webhooks/{}", self.name())
+    }
+
+    /// Starts a working handler, and a proxy with this sender's recipe.
     fn start(self) -> (Upstream, Proxy) {
         let upstream = Upstream::start(self.handler());
-        let recipes = code_blocks("docs/guides/webhooks.md", "toml");
-        let recipe = recipes
-            .iter()
-            .find(|recipe| recipe.contains(&self.path()))
-            .unwrap();
-        let proxy = Proxy::builder(&upstream)
-            .route(recipe.split_once("[[route]]\n").unwrap().1)
-            .start();
+        let routes = recipe(&self.name());
+        let proxy = Proxy::builder(&upstream).route(&routes).start();
         (upstream, proxy)
     }
 
@@ -367,14 +365,26 @@ fn stranger_cannot_use_up_an_event_id_through_another_handler() {
     assert_eq!(upstream.executions_total(), 3);
 }
 
-/// Returns the route of `sender` from the guide.
+/// Returns the routes of `sender`, without the first `[[route]]`.
 fn recipe(sender: &str) -> String {
-    let recipes = code_blocks("docs/guides/webhooks.md", "toml");
-    let recipe = recipes
-        .iter()
-        .find(|recipe| recipe.contains(&format!("/webhooks/{sender}")))
-        .unwrap();
-    recipe.split_once("[[route]]\n").unwrap().1.to_owned()
+    let file = read_repo_file("docs/examples/webhooks.toml");
+    let routes: Vec<_> = file
+        .split("\n\n")
+        .filter(|paragraph| paragraph.contains(&format!("/webhooks/{sender}")))
+        .map(|paragraph| paragraph.split_once("[[route]]\n").unwrap().1)
+        .collect();
+    routes.join("\n[[route]]\n")
+}
+
+#[test]
+fn guide_prints_the_recipe_for_stripe() {
+    let diff = code_blocks("docs/guides/webhooks.md", "diff").remove(0);
+    let settings: Vec<_> = diff
+        .lines()
+        .skip(1)
+        .map(|line| line.split('#').next().unwrap().trim_matches(['+', ' ']))
+        .collect();
+    assert_eq!(settings.join("\n"), recipe("stripe"));
 }
 
 fn form(sender: &str, body: &str) -> Req {
@@ -434,6 +444,95 @@ fn every_event_about_one_object_is_handled_once() {
             "{sender}"
         );
     }
+}
+
+/// The handler accepts every delivery, because Svix's libraries accept a signature for the ID in
+/// either header.
+#[test]
+fn event_does_not_run_again_with_a_second_id_header() {
+    for (sender, own, other) in [
+        ("svix", "svix-id", "webhook-id"),
+        ("standard", "webhook-id", "svix-id"),
+    ] {
+        let upstream = Upstream::payments();
+        let proxy = Proxy::builder(&upstream).route(&recipe(sender)).start();
+        let without_id = event(&format!("/webhooks/{sender}"));
+        let delivery = |id| without_id.clone().header(own, id);
+
+        proxy.send(&delivery("msg_1")).assert_executed(201);
+        proxy.send(&delivery("msg_1")).assert_replayed(201);
+
+        for resent in [
+            delivery("msg_1").header(other, "msg_2"),
+            delivery("msg_1").header(own, "msg_2"),
+            delivery("msg_2").header(other, "msg_1"),
+            delivery("msg_2").header(&other.replace('-', "_"), "msg_1"),
+            without_id.clone().header(other, "msg_1"),
+        ] {
+            assert_eq!(proxy.send(&resent).status, 400, "{sender}");
+        }
+        assert_other_content_types_are_refused(&proxy, &delivery("msg_1"));
+        assert_eq!(upstream.executions_total(), 1);
+
+        // None of the attempts has used up the next event's ID.
+        proxy.send(&delivery("msg_2")).assert_executed(201);
+        assert_eq!(upstream.executions_total(), 2);
+    }
+}
+
+fn assert_other_content_types_are_refused(proxy: &Proxy, delivery: &Req) {
+    let untyped = delivery.clone().without("Content-Type");
+    assert_eq!(proxy.send(&untyped).status, 422);
+
+    for content_type in [
+        "application/x-www-form-urlencoded",
+        "application/x-www-form-urlencoded; charset=utf-16",
+        "multipart/form-data; boundary=b",
+        "application/grpc",
+        "text/plain",
+        "text/xml",
+    ] {
+        let response = proxy.send(&untyped.clone().header("Content-Type", content_type));
+        assert!(
+            matches!(response.status, 400 | 422),
+            "{content_type}: {response:?}"
+        );
+    }
+}
+
+#[test]
+fn slack_event_does_not_run_again_as_a_form_but_commands_pass() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).route(&recipe("slack")).start();
+
+    // Read as a form, the first event has no ID, and the second has one that a user typed.
+    for body in [
+        r#"{"event_id":"Ev1"}"#,
+        r#"{"event_id":"Ev2","event":{"text":"&event_id=Ev3&"}}"#,
+    ] {
+        let event = Req::post("/webhooks/slack").body(body);
+        proxy.send(&event).assert_executed(201);
+
+        assert_other_content_types_are_refused(&proxy, &event);
+        proxy.send(&event.key("other")).assert_replayed(201);
+    }
+    assert_eq!(upstream.executions_total(), 2);
+
+    let command = form("slack", "command=%2Fdeploy&text=now");
+    proxy.send(&command).assert_unmarked(201);
+    proxy.send(&command).assert_unmarked(201);
+    assert_eq!(upstream.executions_total(), 4);
+}
+
+#[test]
+fn shopify_id_is_one_key_under_both_names() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).route(&recipe("shopify")).start();
+    let send = |name| proxy.send(&event("/webhooks/shopify").header(name, "w1"));
+
+    send("Shopify-Webhook-Id").assert_executed(201);
+    send("X-Shopify-Webhook-Id").assert_replayed(201);
+    assert_eq!(upstream.executions_total(), 1);
 }
 
 #[test]

@@ -1,0 +1,80 @@
+"""The tutorial's API, with five more ways to make a payment. Each understands only the requests of its guide.
+
+    POST /webhooks/stripe      accepts an event with the signature "valid", but loses it if the file "broken" exists
+    POST /checkout/preview/    takes an HTML form
+    POST /graphql              takes a GraphQL mutation
+    POST /rpc                  takes a JSON-RPC call
+    POST /soap                 takes a SOAP envelope
+
+Listens on 127.0.0.1:9000. LEDGER names a file that keeps the payments across restarts.
+"""
+
+import json
+import runpy
+from http.server import ThreadingHTTPServer
+from pathlib import Path
+from types import SimpleNamespace
+from urllib.parse import parse_qs
+from xml.etree import ElementTree
+
+api = SimpleNamespace(**runpy.run_path(str(Path(__file__).resolve().parents[2] / "docker/legacy_api.py")))
+
+
+def pay(order_id):
+    return api.create_payment(4200, {"order_id": order_id})["id"]
+
+
+class Protocols(api.Payments):
+    def do_POST(self):
+        handlers = {
+            "/webhooks/stripe": self.webhook,
+            "/checkout/preview/": self.form,
+            "/graphql": self.graphql,
+            "/rpc": self.json_rpc,
+            "/soap": self.soap,
+        }
+        if self.path not in handlers:
+            return super().do_POST()
+
+        body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        return handlers[self.path](body.decode())
+
+    def webhook(self, body):
+        if self.headers.get("Stripe-Signature") != "valid":
+            return self.respond(400, {"error": "bad signature"})
+        if not Path("broken").exists():
+            pay(json.loads(body)["id"])
+        return self.respond(202, {"received": True})
+
+    def form(self, body):
+        payment = pay(parse_qs(body)["item"][0])
+        self.respond(303, {}, {"Location": f"/thanks/{payment}"})
+
+    def graphql(self, body):
+        payment = pay(json.loads(body)["variables"]["order"])
+        self.respond(200, {"data": {"pay": {"id": payment}}})
+
+    def json_rpc(self, body):
+        call = json.loads(body)
+        self.respond(200, {"jsonrpc": "2.0", "id": call["id"], "result": pay(call["params"]["order"])})
+
+    def soap(self, body):
+        payment = pay(ElementTree.fromstring(body).findtext(".//{*}Order"))
+        envelope = (
+            '<s:Envelope xmlns:s="http://schemas.xmlsoap.org/soap/envelope/"><s:Body>\n'
+            f"<TransferResponse>{payment}</TransferResponse>\n"
+            "</s:Body></s:Envelope>\n"
+        ).encode()
+
+        self.send_response(200)
+        self.send_header("Content-Type", "text/xml")
+        self.send_header("Content-Length", str(len(envelope)))
+        self.end_headers()
+        self.wfile.write(envelope)
+
+
+if __name__ == "__main__":
+    ledger = Path(api.FILE)
+    if ledger.is_file():
+        api.LEDGER.extend(json.loads(line) for line in ledger.read_text(encoding="ascii").splitlines())
+    ThreadingHTTPServer(("127.0.0.1", 9000), Protocols).serve_forever()
