@@ -481,8 +481,7 @@ fn nginx_in_front_of_the_socket_keeps_the_host_that_a_route_matches() {
         .route("name = 'pay'\npath = '/pay'\nhost = 'shop.test'\nmode = 'enforce'")
         .start();
 
-    let location = code_blocks("docs/guides/systemd.md", "nginx")
-        .concat()
+    let location = read_repo_file("docs/examples/nginx-socket.conf")
         .replace("unix:/run/oncegate/oncegate.sock", &socket);
     let nginx = ReverseProxy::nginx_location(&location);
 
@@ -504,8 +503,7 @@ fn nginx_of_the_deployment_guide_replaces_forged_headers_and_skips_a_stopped_ins
     let ca = TestCa::new();
     ca.issue("api", HOST);
     let nginx = ReverseProxy::start(|dir, address| {
-        let site = code_blocks("docs/guides/deploy.md", "nginx")
-            .concat()
+        let site = read_repo_file("docs/examples/nginx-load-balancer.conf")
             .replace("listen 443", &format!("listen {address}"))
             .replace("oncegate1:8080", &stopped.address.to_string())
             .replace("oncegate2:8080", &format!("127.0.0.1:{}", proxy.port()))

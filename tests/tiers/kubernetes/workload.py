@@ -42,7 +42,8 @@ class Handler(BaseHTTPRequestHandler):
 
 class Api(Handler):
     def do_GET(self):
-        self.respond(200, {})
+        """Answers health checks and the tutorial's `GET /me`."""
+        self.respond(200, {"id": 1})
 
     def do_POST(self):
         order = self.read_json()
@@ -50,7 +51,7 @@ class Api(Handler):
         ledger.request("POST", "/", json.dumps(order))
         ledger.getresponse().read()
         ledger.close()
-        if order["kill"]:
+        if order.get("kill"):
             kill_sidecar()
         # Keeps requests running at any moment of a rollout.
         time.sleep(0.2)
@@ -120,6 +121,8 @@ class Driver(Handler):
             case ["kill", order_id]:
                 result = attempt(connect(), order_id, kill=True)
                 self.respond(200, {"result": result, "executions": self.ledger[order_id]})
+            case ["executions", order_id]:
+                self.respond(200, self.ledger[order_id])
             case _:
                 self.respond(200, {"begun": len(self.operations)})
 

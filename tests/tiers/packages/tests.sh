@@ -44,6 +44,23 @@ listen_on() {
     inside systemctl restart oncegate
 }
 
+# ---- The guide
+
+# guide_blocks HEADING LANGUAGE: prints the code blocks that are directly below a matching heading.
+guide_blocks() {
+    awk -v heading="^#+ $1" -v fence='```'"$2" '
+        /^```/ { in_block = ($0 == fence); next }
+        /^##/ { in_section = ($0 ~ heading) }
+        in_section && in_block { print; found = 1 }
+        END { exit !found }' docs/guides/systemd.md
+}
+
+# as_reader COMMANDS: runs them in the tutorial's directory. The container may have no sudo, and they run as root.
+as_reader() {
+    mkdir -p "$root/tutorial"
+    inside env -C /tutorial FIRST_KEY=first sh -ec 'sudo() { "$@"; }; '"$1"
+}
+
 # ---- The package managers
 #
 # $format names one of these functions. Each takes `install`, `upgrade`, `remove` or `purge`.
@@ -81,7 +98,7 @@ archive() {
     local file
     for file in LICENSE-{APACHE,MIT,THIRD-PARTY} SECURITY.md docs/installation.md \
         packaging/oncegate.service config/prometheus/alerts.yaml docker/legacy_api.py \
-        src/store/backend/postgres/schema.sql; do
+        docker/oncegate/{services.yaml,.gitignore,config/.gitkeep} src/store/backend/postgres/schema.sql; do
         cmp "$folder/$file" "$file"
     done
 
@@ -133,9 +150,11 @@ serves() {
     expect "the user" oncegate "$(inside stat -c %U "/proc/$(property MainPID)")"
 
     inside oncegate keys list >/dev/null 2>&1 || fail "$title: root cannot use the admin API"
-    # The command in docs/guides/systemd.md, without --wait and --pipe, which need D-Bus.
-    inside systemd-run --quiet -p Type=oneshot -p User=oncegate -p EnvironmentFile=/etc/oncegate/environment \
-        oncegate doctor || fail "$title: doctor fails as the service's user"
+
+    # --wait and --pipe need D-Bus.
+    local doctor
+    doctor=$(guide_blocks 'Change the configuration' sh)
+    as_reader "${doctor/--wait --pipe/-p Type=oneshot}" || fail "$title: doctor fails as the service's user"
 }
 
 reloads() {
@@ -168,7 +187,7 @@ listens() {
     expect "a user outside the socket's group" "" "$(pay order-1 www-data --unix-socket "$socket" || true)"
 
     mkdir "${override%/*}"
-    sed -n '/^\[Service\]/,/^SupplementaryGroups/p' docs/guides/systemd.md >"$override"
+    guide_blocks 'Listen on a Unix socket' ini >"$override"
     listen_on "unix:$socket"
     expect "a retry on the socket" "201 replayed" "$(pay order-1 www-data --unix-socket "$socket")"
     expect "another user" "" "$(pay order-1 nobody --unix-socket "$socket" || true)"
@@ -229,22 +248,48 @@ runs_the_starter_file() {
         "$(find "$root/etc/oncegate" -type f ! -name '*.rpmsave' -printf '%f\n' | sort | xargs)"
 }
 
-# Follows the steps in the guide.
 accepts_a_change_of_record_ids() {
     sed -i 's/^scope = .*/scope = ["header:Authorization"]/' "$config"
     inside systemctl restart oncegate 2>/dev/null && fail "$title: a change of scope is not refused"
 
-    install -D /dev/stdin "$root/etc/systemd/system/oncegate.service.d/accept.conf" -m 644 <<'END'
-[Service]
-ExecStart=
-ExecStart=/usr/bin/oncegate run --config /etc/oncegate/oncegate.toml --accept-config-change
-END
+    guide_blocks 'Accept a change' ini |
+        install -D -m 644 /dev/stdin "$root/etc/systemd/system/oncegate.service.d/accept.conf"
     inside systemctl daemon-reload
     inside systemctl restart oncegate
 
     inside systemctl --quiet revert oncegate
     inside systemctl restart oncegate
     expect "a payment after the change" "201 executed" "$(pay changed)"
+}
+
+takes_over_from_the_tutorial() {
+    inside systemctl --quiet disable --now oncegate
+    rm -r -- "$root/var/lib/oncegate"
+
+    # The benchmarks' file is the one that the tutorial ends with.
+    cp benches/payment/oncegate.toml "$root/tutorial/"
+    as_reader "$(sed -n '/^cat > pay /,/^chmod/p' docs/tutorial.md)"
+
+    # shellcheck disable=SC2016 # The container's shell expands these variables.
+    local tutorial='
+        for key in oncegate.key oncegate-hash.key; do (umask 077; head -c 32 /dev/urandom | base64 >$key); done
+        oncegate run >oncegate.log 2>&1 & GATE_PID=$!
+        timeout 60 sh -c "until oncegate healthcheck --ready; do sleep 0.1; done"
+        ./pay alice "$FIRST_KEY" A-2
+    '
+    local steps output
+    steps=$(guide_blocks '[0-9]' sh)
+    output=$(as_reader "$tutorial$steps" 2>&1) || fail "$title: $output"
+
+    local transcript line
+    transcript=$(guide_blocks '[0-9]' console)
+    while read -r line; do
+        case $line in
+        '$ '*) output=$(as_reader "${line#'$ '}" </dev/null | tr -d '\r') ;;
+        ?*) grep -qxF -- "$line" <<<"$output" || fail "$title: expected \`$line\` in: $output" ;;
+        esac
+    done <<<"$transcript"
+    expect "executions, with the four earlier ones" 5 "$(executions)"
 }
 
 # ---- Running them
@@ -282,5 +327,6 @@ for format in deb rpm; do
     check ".$format: removal and purging keep the store" keeps_the_store
     check ".$format: the unedited file from \`oncegate init\` survives a restart, with a console" runs_the_starter_file
     check ".$format: a change of scope is refused until it is accepted" accepts_a_change_of_record_ids
+    check ".$format: the guide's steps keep the tutorial's records" takes_over_from_the_tutorial
     halt
 done
