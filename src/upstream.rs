@@ -5,24 +5,25 @@
 //! [`Connection::send`] sends one request on it. On failure, [`SendError::state`] reports how much
 //! of the request the upstream may have received, which determines whether a retry is safe.
 //!
-//! Each URL in `upstream.url` is a [`Target`]. Each address that it resolves to is an [`Endpoint`]
-//! with its own pools. [`headers`] rewrites messages for forwarding. The calling code is
-//! responsible for resending a request, and for all timeouts except `connect_timeout`.
+//! Each URL in `upstream.url` is a [`Target`]. [`dns`] resolves it to addresses, each of which is
+//! an [`Endpoint`] with its own pools, and [`balancer`] chooses among them. [`headers`] rewrites
+//! messages for forwarding. The calling code is responsible for resending a request, and for all
+//! timeouts except `connect_timeout`.
 //!
 //! Three things keep requests from an address. Failed requests make the others *skip* it while
 //! there is an alternative (`passive_health`). Only a health check can mark it *down*, which no
 //! protected request overrides (`health_check`). Nothing at all is sent while it is *in doubt*
-//! whether the address is still the API's (`host_name`).
+//! whether the address is still the API's (`dns`).
 
+mod balancer;
 mod body;
 pub(crate) mod coding;
 mod connect;
+mod dns;
 mod endpoint;
-mod endpoints;
 mod error;
 pub(crate) mod headers;
 mod health_check;
-mod host_name;
 mod http1;
 mod http2;
 mod last_address;
@@ -41,12 +42,19 @@ use std::{
 };
 
 use bytes::Bytes;
-use http::{Request, Response, StatusCode, header};
+use http::{Request, Response, header};
 use http_body_util::combinators::UnsyncBoxBody;
-use oncegate_core::idempotency::{RouteName, policy::declares_not_executed};
+use oncegate_core::idempotency::RouteName;
 use tokio::time::{timeout, timeout_at};
 
+use self::{
+    balancer::Balancer,
+    http1::{Http1Checkout, Uploads},
+    http2::Http2Stream,
+    permits::Permits,
+};
 pub(crate) use self::{
+    balancer::Destination,
     body::{UpstreamBody, check_http2_end},
     endpoint::Endpoint,
     error::{ConnectError, SendError, SendState},
@@ -55,12 +63,6 @@ pub(crate) use self::{
     last_address::LastAddress,
     permits::UpstreamPermit,
     settings::{ForwardedStyle, HealthUri, HostPolicy, HttpVersion, Origin, Settings, Target},
-};
-use self::{
-    endpoints::Endpoints,
-    http1::{Http1Checkout, Uploads},
-    http2::Http2Stream,
-    permits::Permits,
 };
 use crate::BoxError;
 
@@ -93,48 +95,6 @@ pub enum ConnectionPurpose {
     Unprotected,
     /// An unprotected `Upgrade` request. Uses HTTP/1.1 unless the configuration requires HTTP/2.
     Upgrade,
-}
-
-/// Which addresses a checkout may use.
-#[derive(Clone, Debug)]
-pub(crate) enum Destination {
-    /// All, but those that are up first.
-    Any,
-    /// Those that are up.
-    Up,
-    /// Those that are up in the latest configuration, which may be newer than the request.
-    UpAfterWait,
-    /// The one that has answered a probe, unless any address has gone down since the probe began.
-    /// Even if it is up again, that answer may have come from an API that was stopping.
-    Probed {
-        endpoint: Arc<Endpoint>,
-        /// [`Upstream::times_down`] before the probe.
-        times_down: u64,
-    },
-    /// This one, although it is down.
-    Trial {
-        endpoint: Arc<Endpoint>,
-        /// The status that its check gets, if any.
-        check_status: Option<StatusCode>,
-    },
-}
-
-impl Destination {
-    /// Returns whether addresses are excluded, which is so only for a protected request. Such a
-    /// request starts over, after a wait or a new probe, if no allowed address accepts it.
-    pub(crate) fn is_restricted(&self) -> bool {
-        match self {
-            Self::Any => false,
-            Self::Up | Self::UpAfterWait | Self::Probed { .. } | Self::Trial { .. } => true,
-        }
-    }
-
-    fn needs_up(&self) -> bool {
-        match self {
-            Self::Any | Self::Trial { .. } => false,
-            Self::Up | Self::UpAfterWait | Self::Probed { .. } => true,
-        }
-    }
 }
 
 /// Whether a checkout may use a connection that existed before it began. This is a [`Freshness`]
@@ -256,8 +216,7 @@ impl Connection {
 #[derive(Debug)]
 pub struct Upstream {
     settings: Settings,
-    endpoints: Endpoints,
-    availability: Arc<Availability>,
+    balancer: Balancer,
     uploads: Arc<Uploads>,
     permits: Permits,
     is_unreachable: AtomicBool,
@@ -268,8 +227,7 @@ impl Upstream {
     /// current runtime.
     pub fn new(settings: Settings) -> Self {
         Self {
-            endpoints: Endpoints::new(&settings, None),
-            availability: Arc::default(),
+            balancer: Balancer::new(&settings, None),
             permits: Permits::new(settings.max_connections),
             uploads: Arc::default(),
             settings,
@@ -281,8 +239,7 @@ impl Upstream {
     /// waiters and what is known about the addresses.
     pub(crate) fn reconfigure(&self, settings: Settings) -> Self {
         Self {
-            endpoints: Endpoints::new(&settings, Some(&self.endpoints)),
-            availability: Arc::clone(&self.availability),
+            balancer: Balancer::new(&settings, Some(&self.balancer)),
             permits: Permits::new(settings.max_connections),
             uploads: Arc::clone(&self.uploads),
             settings,
@@ -292,10 +249,7 @@ impl Upstream {
 
     /// Returns the state of the health checks, or `None` without `health_uri`.
     pub(crate) fn availability(&self) -> Option<&Arc<Availability>> {
-        self.settings
-            .health_uri
-            .as_ref()
-            .map(|_| &self.availability)
+        self.balancer.availability()
     }
 
     /// Returns whether there are health checks, and no address is up.
@@ -310,12 +264,7 @@ impl Upstream {
 
     /// Returns how often the health checks have marked any address down.
     pub(crate) fn times_down(&self) -> u64 {
-        self.availability().map_or(0, |checks| checks.times_down())
-    }
-
-    fn is_up(&self, endpoint: &Endpoint) -> bool {
-        self.availability()
-            .is_none_or(|checks| checks.is_up(endpoint))
+        self.balancer.times_down()
     }
 
     /// Returns the settings.
@@ -379,14 +328,7 @@ impl Upstream {
                 reuse: self.reuse_for(freshness),
             };
 
-            let chosen = match destination {
-                Destination::Any | Destination::Up => self
-                    .endpoints
-                    .take_turn(requirements.started, |endpoint| self.is_up(endpoint)),
-                Destination::UpAfterWait
-                | Destination::Probed { .. }
-                | Destination::Trial { .. } => None,
-            };
+            let chosen = self.balancer.choose(destination, requirements.started);
 
             // If the chosen address is skipped, this is a recovery test, which reuses nothing.
             if let Some(endpoint) = &chosen
@@ -407,7 +349,7 @@ impl Upstream {
 
         // The address may have gone down while this request was connecting.
         let connection = result?;
-        if !self.may_use(&connection.endpoint, destination) {
+        if !self.balancer.may_use(&connection.endpoint, destination) {
             return Err(ConnectError::Down);
         }
         Ok(connection)
@@ -433,39 +375,6 @@ impl Upstream {
             Freshness::New => return Reuse::Forbidden,
         };
         Reuse::Allowed { max_http2_idle }
-    }
-
-    /// Returns the addresses of `destination`, in the order to try them.
-    async fn candidates(
-        &self,
-        destination: &Destination,
-        chosen: Option<&Arc<Endpoint>>,
-    ) -> Result<Vec<Arc<Endpoint>>, ConnectError> {
-        let mut candidates = match destination {
-            Destination::Any | Destination::Up => self.endpoints.candidates(chosen).await?,
-            Destination::UpAfterWait => self.availability.up_in_turn(),
-            Destination::Probed { endpoint, .. } | Destination::Trial { endpoint, .. } => {
-                vec![Arc::clone(endpoint)]
-            }
-        };
-
-        candidates.retain(|endpoint| self.may_use(endpoint, destination));
-        if candidates.is_empty() {
-            return Err(ConnectError::Down);
-        }
-
-        candidates.sort_by_cached_key(|endpoint| !self.is_up(endpoint));
-        Ok(candidates)
-    }
-
-    fn may_use(&self, endpoint: &Endpoint, destination: &Destination) -> bool {
-        if let Destination::Probed { times_down, .. } = destination
-            && *times_down != self.times_down()
-        {
-            return false;
-        }
-
-        !destination.needs_up() || self.is_up(endpoint)
     }
 
     /// Tries the addresses of `destination`, and starts over if a lookup has replaced one. A
@@ -500,7 +409,8 @@ impl Upstream {
         let started = tokio::time::Instant::from_std(requirements.started);
         let deadline = started + self.settings.connect_timeout;
         // This may have to wait for the first DNS lookup.
-        let candidates = timeout_at(deadline, self.candidates(destination, chosen.as_ref()))
+        let listing = self.balancer.candidates(destination, chosen.as_ref());
+        let candidates = timeout_at(deadline, listing)
             .await
             .map_err(|_elapsed| ConnectError::ConnectTimeout)??;
 
@@ -523,11 +433,12 @@ impl Upstream {
                 return Ok(Connection::reused(idle, endpoint));
             }
 
-            let time_limit = time_for_attempt(endpoint, candidates.get(index + 1), time_left);
+            let time_limit =
+                balancer::time_for_attempt(endpoint, candidates.get(index + 1), time_left);
             let result = self.connect_to(endpoint, requirements, time_limit).await;
-            record_reachability(endpoint, &result, candidates.len());
+            balancer::record_reachability(endpoint, &result, candidates.len());
             if result.is_err() {
-                bring_check_forward(endpoint, destination);
+                balancer::bring_check_forward(endpoint, destination);
             }
 
             match result {
@@ -581,95 +492,15 @@ impl Upstream {
             .await
     }
 
-    /// Records the `result` of [`Connection::send`] for `endpoint`, an address of `destination`.
-    ///
-    /// A gateway can accept connections while the application behind it is dead. Only the results
-    /// of requests reveal that, so an address whose requests keep failing is skipped. Do not pass a
-    /// failure of the client's upload, which says nothing about the address.
+    /// See [`Balancer::record_result`].
     pub(crate) fn record_result(
         &self,
         endpoint: &Endpoint,
         destination: &Destination,
         result: Result<&Response<UpstreamBody>, &SendError>,
     ) {
-        if result.map_or(true, |response| response.status().is_server_error()) {
-            bring_check_forward(endpoint, destination);
-        }
-
-        let has_failed = match result {
-            Ok(response) => is_gateway_error(response),
-            Err(error) => match error.state {
-                SendState::HeadIncomplete | SendState::ResponseLost => true,
-                // The upstream did not process the request, which can safely be resent. That counts
-                // as neither a failure nor a success.
-                SendState::NeverWritten | SendState::Refused => return,
-            },
-        };
-
-        if has_failed {
-            self.endpoints.record_failure(endpoint, Instant::now());
-        } else {
-            endpoint.passive_health.record_success();
-        }
+        self.balancer.record_result(endpoint, destination, result);
     }
-}
-
-/// Asks for an early health check after a protected request has failed. Other requests do not, or
-/// a visitor who exceeds the API's rate limit would make the checks exceed it too.
-fn bring_check_forward(endpoint: &Endpoint, destination: &Destination) {
-    if destination.is_restricted() {
-        endpoint.check_requested.notify_one();
-    }
-}
-
-/// Returns how long connecting to `endpoint` may take.
-///
-/// Half of `time_left` is kept for the `next` address, if there is one. The exception is a `next`
-/// that is skipped while `endpoint` is not, because it is less likely to work.
-fn time_for_attempt(
-    endpoint: &Endpoint,
-    next: Option<&Arc<Endpoint>>,
-    time_left: Duration,
-) -> Duration {
-    let has_fallback = next.is_some_and(|next| {
-        !next.passive_health.is_skipped() || endpoint.passive_health.is_skipped()
-    });
-    if has_fallback {
-        time_left / 2
-    } else {
-        time_left
-    }
-}
-
-/// Records for `endpoint` whether connecting to it succeeded.
-///
-/// If the upstream has only one address, that is not skipped, because no other could take its
-/// requests. It may already be skipped, from when DNS listed several. Its results are then recorded,
-/// so that it can come up again.
-fn record_reachability(
-    endpoint: &Endpoint,
-    result: &Result<Connection, ConnectError>,
-    address_count: usize,
-) {
-    let is_only_address = address_count == 1;
-    if is_only_address && !endpoint.passive_health.is_skipped() {
-        return;
-    }
-
-    match result {
-        Ok(_) => endpoint.passive_health.record_reachable(),
-        Err(error) if error.is_local() => {}
-        Err(error) => endpoint
-            .passive_health
-            .record_unreachable(error, Instant::now()),
-    }
-}
-
-/// Returns whether `response` probably comes from a gateway whose application has failed. A
-/// deliberate rejection does not count, because skipping a busy instance would overload the others.
-fn is_gateway_error(response: &Response<UpstreamBody>) -> bool {
-    let status = response.status();
-    matches!(status.as_u16(), 502..=504) && !declares_not_executed(status, response.headers())
 }
 
 /// Opens and closes a connection, including the TLS handshake, without sending a request.

@@ -25,7 +25,7 @@ use super::{
     ConnectError, ConnectionKind, ConnectionPurpose, HostPolicy, HttpVersion, Requirements, Reuse,
     Settings, Target,
     connect::{self, Transport},
-    host_name::HostName,
+    dns::HostName,
     http1::{Http1Checkout, Http1Connection, Uploads, pool::Pool},
     http2::{Http2Connection, Http2Pool},
     passive_health::PassiveHealth,
@@ -101,7 +101,7 @@ impl Endpoint {
         self
     }
 
-    /// Returns whether the address is [in doubt](super::host_name). Its connections are then not
+    /// Returns whether the address is [in doubt](HostName). Its connections are then not
     /// reused, because the API may have gone without closing them.
     fn is_in_doubt(&self) -> bool {
         let listed = self.name.as_ref().zip(self.address);

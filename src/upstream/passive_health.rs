@@ -8,7 +8,7 @@
 //! | `Unreachable` | An attempt to connect fails. | A successful attempt to connect. |
 //! | `Failing` | Requests keep failing after they were sent. | A response from the application. |
 //!
-//! The module `endpoints` decides when an address is `Failing`, because that depends on the other
+//! The module `balancer` decides when an address is `Failing`, because that depends on the other
 //! addresses.
 
 use std::{

@@ -317,13 +317,7 @@ async fn next_data(body: &mut UpstreamBody) -> Bytes {
 }
 
 fn pool(upstream: &Upstream) -> Arc<http1::pool::Pool> {
-    Arc::clone(
-        &upstream
-            .endpoints
-            .take_turn(Instant::now(), |_| true)
-            .unwrap()
-            .pool,
-    )
+    Arc::clone(&upstream.balancer.resolver.all()[0].pool)
 }
 
 fn idle_count(upstream: &Upstream) -> usize {

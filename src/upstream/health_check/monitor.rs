@@ -38,8 +38,9 @@ impl Upstream {
     /// requests that were waiting when a reload removed that setting.
     pub(crate) fn monitor(self: &Arc<Self>) -> Monitor {
         // This does not wait for the task, so that no request is sent before the first check.
-        self.availability
-            .set_addresses(&self.endpoints.all(), &self.settings);
+        self.balancer
+            .availability
+            .set_addresses(&self.balancer.resolver.all(), &self.settings);
 
         let task = tokio::spawn(Arc::clone(self).follow_addresses());
         Monitor {
@@ -51,9 +52,11 @@ impl Upstream {
         let mut checkers: Vec<Checker> = Vec::new();
 
         loop {
-            let next_lookup = self.endpoints.next_lookup();
-            let endpoints = self.endpoints.all();
-            self.availability.set_addresses(&endpoints, &self.settings);
+            let next_lookup = self.balancer.resolver.next_lookup();
+            let endpoints = self.balancer.resolver.all();
+            self.balancer
+                .availability
+                .set_addresses(&endpoints, &self.settings);
 
             checkers.retain(|checker| endpoints.contains(&checker.endpoint));
             for endpoint in endpoints.iter() {
@@ -86,7 +89,8 @@ impl Upstream {
     async fn check(&self, endpoint: &Endpoint, uri: &HealthUri) {
         let started = Instant::now();
         let record = |answer| {
-            self.availability
+            self.balancer
+                .availability
                 .record_check(endpoint, answer, started.elapsed());
         };
 
@@ -118,7 +122,7 @@ impl Upstream {
         };
 
         let deadline = Instant::now() + self.settings.connect_timeout;
-        let _ = timeout_at(deadline, self.endpoints.wait_for_first_lookups()).await;
+        let _ = timeout_at(deadline, self.balancer.resolver.wait_for_first_lookups()).await;
 
         let deadline = Instant::now() + SLOW_AFTER;
         let check = async |endpoint: Arc<Endpoint>| {
@@ -134,6 +138,7 @@ impl Upstream {
             };
             CheckResult { endpoint, answer }
         };
-        join_all(Vec::clone(&self.endpoints.all()).into_iter().map(check)).await
+        let endpoints = Vec::clone(&self.balancer.resolver.all());
+        join_all(endpoints.into_iter().map(check)).await
     }
 }

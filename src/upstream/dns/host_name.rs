@@ -12,7 +12,7 @@ use std::{collections::HashMap, net::SocketAddr, time::Duration};
 
 use tokio::{sync::watch, time::Instant};
 
-use super::{ConnectError, Settings};
+use crate::upstream::{ConnectError, Settings};
 
 /// An attempt to connect has failed if it is given up after this long, or after a quarter of
 /// `connect_timeout`. A shorter one had no chance, because its request had little time left or was
@@ -25,9 +25,9 @@ const FORGET_AFTER: Duration = Duration::from_secs(600);
 
 /// The addresses of one host name that are in doubt. It outlasts reloads.
 ///
-/// The module `endpoints` makes the lookups, which are numbered from 1 as they begin.
+/// The parent module makes the lookups, which are numbered from 1 as they begin.
 #[derive(Debug, Default)]
-pub(super) struct HostName {
+pub(in crate::upstream) struct HostName {
     state: watch::Sender<State>,
     confirms_every_address: bool,
 }
@@ -67,7 +67,7 @@ impl HostName {
         }
     }
 
-    pub(super) fn is_in_doubt(&self, address: SocketAddr) -> bool {
+    pub(in crate::upstream) fn is_in_doubt(&self, address: SocketAddr) -> bool {
         self.state.borrow().doubts.contains_key(&address)
     }
 
@@ -76,7 +76,7 @@ impl HostName {
     ///
     /// # Errors
     /// Fails if `connecting` does, or if the lookup fails or does not list `address`.
-    pub(super) async fn connect<T>(
+    pub(in crate::upstream) async fn connect<T>(
         &self,
         address: SocketAddr,
         connect_timeout: Duration,
