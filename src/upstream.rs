@@ -223,7 +223,7 @@ pub struct Upstream {
 }
 
 impl Upstream {
-    /// Creates a client. Connections are opened on demand. Host names are looked up in tasks on the
+    /// Creates a client. Connections are opened on demand. Host names are resolved in tasks on the
     /// current runtime.
     pub fn new(settings: Settings) -> Self {
         Self {
@@ -377,7 +377,7 @@ impl Upstream {
         Reuse::Allowed { max_http2_idle }
     }
 
-    /// Tries the addresses of `destination`, and starts over if a lookup has replaced one. A
+    /// Tries the addresses of `destination`, and starts over if DNS has replaced one. A
     /// restricted request leaves that to its caller, because a new address needs a check first.
     async fn connect_to_any(
         &self,
@@ -408,7 +408,7 @@ impl Upstream {
     ) -> Result<Connection, ConnectError> {
         let started = tokio::time::Instant::from_std(requirements.started);
         let deadline = started + self.settings.connect_timeout;
-        // This may have to wait for the first DNS lookup.
+        // This may have to wait for the first answer from DNS.
         let listing = self.balancer.candidates(destination, chosen.as_ref());
         let candidates = timeout_at(deadline, listing)
             .await

@@ -1,6 +1,6 @@
 //! Resolves `upstream.url` to its current addresses.
 //!
-//! A background task looks up each host name. Each address is an `Endpoint` with its own
+//! A background task resolves each host name. Each address is an `Endpoint` with its own
 //! connections, so an address that disappears from DNS gets no further request, however busy its
 //! connections are.
 
@@ -25,49 +25,49 @@ pub(super) use self::host_name::HostName;
 use super::{ConnectError, Endpoint, Settings, Target};
 use crate::runtime::descriptors;
 
-/// The time between DNS lookups. The system resolver does not report the TTL of its answers.
-const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
+/// The time between resolutions. The system resolver does not report the TTL of its answers.
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(5);
 
-const LOOKUP_RETRY_DELAY: Duration = Duration::from_secs(1);
+const RESOLVE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The time between DNS lookups if connections ask for them. Any client may be able to cause that.
-const MIN_LOOKUP_INTERVAL: Duration = Duration::from_millis(100);
+/// The time between resolutions if connections ask for them. Any client may be able to cause that.
+const MIN_RESOLVE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long addresses stay in use while DNS lookups fail. The time is limited because a DNS outage
+/// How long addresses stay in use while resolutions fail. The time is limited because a DNS outage
 /// cannot be told apart from a deleted name.
 const MAX_ADDRESS_AGE: Duration = Duration::from_secs(30);
 
-/// All addresses of the upstream. Dropping it stops the DNS lookups.
+/// All addresses of the upstream. Dropping it stops the tasks that resolve its names.
 #[derive(Debug)]
 pub(super) struct Resolver {
     table: Arc<Table>,
-    lookup_tasks: Vec<LookupTask>,
+    tasks: Vec<ResolveTask>,
 }
 
-/// The task that looks up the host name of `target`.
+/// The task that resolves the host name of `target`.
 #[derive(Debug)]
-struct LookupTask {
+struct ResolveTask {
     target: Target,
     name: Arc<HostName>,
     _task: AbortOnDropHandle<()>,
 }
 
-/// The addresses, shared with the lookup tasks that update them.
+/// The addresses, shared with the tasks that update them.
 #[derive(Debug, Default)]
 struct Table {
     endpoints: ArcSwap<Vec<Arc<Endpoint>>>,
-    /// One entry for each name that has been looked up.
-    last_lookups: watch::Sender<Vec<LastLookup>>,
+    /// One entry for each name that has been resolved.
+    last_resolutions: watch::Sender<Vec<LastResolution>>,
 }
 
 #[derive(Debug)]
-struct LastLookup {
+struct LastResolution {
     target: Target,
     error: Option<String>,
 }
 
 impl Resolver {
-    /// Starts a lookup task for each host name, which requires a runtime. Until its first answer, a
+    /// Starts a task for each host name, which requires a runtime. Until its first answer, a
     /// name has the addresses that it has in `previous`, the resolver from before a reload.
     pub(super) fn new(settings: &Settings, previous: Option<&Self>) -> Self {
         let old_endpoints = previous.map(Self::all).unwrap_or_default();
@@ -97,33 +97,27 @@ impl Resolver {
             ..Table::default()
         });
 
-        let mut lookup_tasks = Vec::new();
+        let mut tasks = Vec::new();
         for (target, name, host, port) in named {
-            let lookup = move || lookup_host((host.clone(), port));
+            let resolve = move || lookup_host((host.clone(), port));
             let resolving = Arc::clone(&table).keep_resolved(
                 target.clone(),
                 Arc::clone(&name),
                 settings.clone(),
-                lookup,
+                resolve,
             );
-            lookup_tasks.push(LookupTask {
+            tasks.push(ResolveTask {
                 target: target.clone(),
                 name,
                 _task: AbortOnDropHandle::new(tokio::spawn(resolving)),
             });
         }
 
-        Self {
-            table,
-            lookup_tasks,
-        }
+        Self { table, tasks }
     }
 
     fn name_of(&self, target: &Target) -> Option<Arc<HostName>> {
-        let task = self
-            .lookup_tasks
-            .iter()
-            .find(|task| task.target == *target)?;
+        let task = self.tasks.iter().find(|task| task.target == *target)?;
         Some(Arc::clone(&task.name))
     }
 
@@ -136,12 +130,12 @@ impl Resolver {
         self.table.endpoints.load()
     }
 
-    /// Returns a future that completes once a DNS lookup has ended after this call.
-    pub(super) fn next_lookup(&self) -> impl Future<Output = ()> {
-        let mut last_lookups = self.table.last_lookups.subscribe();
+    /// Returns a future that completes once a resolution has ended after this call.
+    pub(super) fn next_answer(&self) -> impl Future<Output = ()> {
+        let mut last_resolutions = self.table.last_resolutions.subscribe();
         async move {
             // The table holds the sender, so waiting cannot fail.
-            let _ = last_lookups.changed().await;
+            let _ = last_resolutions.changed().await;
         }
     }
 
@@ -150,7 +144,7 @@ impl Resolver {
     /// # Errors
     /// Fails if those answers leave the upstream without an address.
     pub(super) async fn resolved(&self) -> Result<Vec<Arc<Endpoint>>, ConnectError> {
-        self.wait_for_first_lookups().await;
+        self.wait_for_first_answers().await;
         let endpoints = Vec::clone(&self.current());
         if endpoints.is_empty() {
             return Err(self.table.resolve_error());
@@ -158,37 +152,37 @@ impl Resolver {
         Ok(endpoints)
     }
 
-    pub(super) async fn wait_for_first_lookups(&self) {
-        let name_count = self.lookup_tasks.len();
+    pub(super) async fn wait_for_first_answers(&self) {
+        let name_count = self.tasks.len();
         let has_address = || !self.table.endpoints.load().is_empty();
 
         // The table holds the sender, so waiting cannot fail.
-        let mut last_lookups = self.table.last_lookups.subscribe();
-        let _ = last_lookups
-            .wait_for(|lookups| lookups.len() == name_count || has_address())
+        let mut last_resolutions = self.table.last_resolutions.subscribe();
+        let _ = last_resolutions
+            .wait_for(|resolutions| resolutions.len() == name_count || has_address())
             .await;
     }
 }
 
 impl Table {
-    async fn keep_resolved<Lookup, Addresses>(
+    async fn keep_resolved<Resolving, Addresses>(
         self: Arc<Self>,
         target: Target,
         name: Arc<HostName>,
         settings: Settings,
-        lookup: impl Fn() -> Lookup,
+        resolve: impl Fn() -> Resolving,
     ) where
-        Lookup: Future<Output = io::Result<Addresses>>,
+        Resolving: Future<Output = io::Result<Addresses>>,
         Addresses: Iterator<Item = SocketAddr>,
     {
         let mut resolved_at = Instant::now();
-        let mut has_lookup_failed = false;
+        let mut has_failed = false;
 
         loop {
-            let current = name.begin_lookup();
+            let current = name.begin_resolution();
             let result = tokio::select! {
-                result = lookup() => result,
-                // A connection does not wait for a slow lookup that nobody has asked for.
+                result = resolve() => result,
+                // A connection does not wait for a slow resolution that nobody has asked for.
                 () = name.wanted_after(current), if !current.is_wanted => continue,
             };
 
@@ -201,7 +195,7 @@ impl Table {
                 }
                 Err(error) => {
                     descriptors::observe(&error);
-                    if !has_lookup_failed {
+                    if !has_failed {
                         tracing::warn!(
                             url = %target,
                             %error,
@@ -214,17 +208,17 @@ impl Table {
                     Err(error.to_string())
                 }
             };
-            has_lookup_failed = answer.is_err();
-            self.record_lookup(&target, answer.as_ref().err().cloned());
-            name.end_lookup(current, answer);
+            has_failed = answer.is_err();
+            self.record_resolution(&target, answer.as_ref().err().cloned());
+            name.end_resolution(current, answer);
 
-            let delay = if has_lookup_failed {
-                LOOKUP_RETRY_DELAY
+            let delay = if has_failed {
+                RESOLVE_RETRY_DELAY
             } else {
-                LOOKUP_INTERVAL
+                RESOLVE_INTERVAL
             };
-            sleep(MIN_LOOKUP_INTERVAL).await;
-            let _ = timeout(delay - MIN_LOOKUP_INTERVAL, name.wanted_after(current)).await;
+            sleep(MIN_RESOLVE_INTERVAL).await;
+            let _ = timeout(delay - MIN_RESOLVE_INTERVAL, name.wanted_after(current)).await;
         }
     }
 
@@ -260,11 +254,11 @@ impl Table {
         });
     }
 
-    /// Records the result of a DNS lookup, and wakes the requests that wait for it.
-    fn record_lookup(&self, target: &Target, error: Option<String>) {
-        self.last_lookups.send_modify(|lookups| {
-            lookups.retain(|lookup| lookup.target != *target);
-            lookups.push(LastLookup {
+    /// Records the result of a resolution, and wakes the requests that wait for it.
+    fn record_resolution(&self, target: &Target, error: Option<String>) {
+        self.last_resolutions.send_modify(|resolutions| {
+            resolutions.retain(|resolution| resolution.target != *target);
+            resolutions.push(LastResolution {
                 target: target.clone(),
                 error,
             });
@@ -272,8 +266,10 @@ impl Table {
     }
 
     fn resolve_error(&self) -> ConnectError {
-        let lookups = self.last_lookups.borrow();
-        let reason = lookups.iter().find_map(|lookup| lookup.error.clone());
+        let resolutions = self.last_resolutions.borrow();
+        let reason = resolutions
+            .iter()
+            .find_map(|resolution| resolution.error.clone());
         ConnectError::Resolve(reason.unwrap_or_else(|| "no addresses".to_owned()))
     }
 }
@@ -298,7 +294,7 @@ mod tests {
     /// Returns a resolver for one name that resolves to `answer`.
     fn resolved_by(answer: DnsAnswer) -> Resolver {
         let to_address = |octet| SocketAddr::from(([10, 0, 0, octet], 80));
-        let lookup = move || {
+        let resolve = move || {
             let result = match answer.lock().clone() {
                 Some(octets) => Ok(octets.into_iter().map(to_address)),
                 None => Err(io::Error::other("DNS is down")),
@@ -312,16 +308,16 @@ mod tests {
             target("api"),
             Arc::clone(&name),
             settings(target("api")),
-            lookup,
+            resolve,
         );
-        let task = LookupTask {
+        let task = ResolveTask {
             target: target("api"),
             name,
             _task: AbortOnDropHandle::new(tokio::spawn(resolving)),
         };
         Resolver {
             table,
-            lookup_tasks: vec![task],
+            tasks: vec![task],
         }
     }
 

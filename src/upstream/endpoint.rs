@@ -188,7 +188,7 @@ impl Endpoint {
 
             // The previous task may have negotiated HTTP/1.1, whose connections are not shared. The
             // lock is then released here, so that the other tasks connect in parallel. They also do
-            // so if the address is in doubt, or each would wait for a DNS lookup of its own.
+            // so if the address is in doubt, or each would wait for a DNS resolution of its own.
             if self.expects_http2(purpose) && !self.is_in_doubt() {
                 _connect_guard = Some(guard);
             }

@@ -42,7 +42,7 @@ pub struct SendError {
 /// A failure to connect to the upstream. No part of the request was sent.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
-    /// The DNS lookup failed.
+    /// The host name could not be resolved.
     #[error("cannot resolve the upstream (upstream.url): {0}")]
     Resolve(String),
     /// The address has accepted a connection after a failed one, but is no longer the upstream's.
@@ -118,7 +118,7 @@ impl ConnectError {
     pub(super) fn is_local(&self) -> bool {
         match self {
             Self::NoDescriptor(_) => true,
-            // DNS lookups and health checks need descriptors too.
+            // DNS resolutions and health checks need descriptors too.
             Self::Resolve(_) | Self::Down => descriptors::are_exhausted(),
             Self::Connect(_)
             | Self::Unlisted

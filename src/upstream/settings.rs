@@ -40,8 +40,8 @@ pub struct Settings {
     /// How long a protected request waits for an address that is up, from its arrival. It applies
     /// only with `health_uri`.
     pub try_duration: Duration,
-    /// Whether each new connection to a host name waits for a DNS lookup that lists its address.
-    /// Otherwise, only those after a failed connect do.
+    /// Whether each new connection to a host name waits for a DNS resolution that lists its
+    /// address. Otherwise, only those after a failed connect do.
     pub confirms_every_address: bool,
 }
 

@@ -2,10 +2,10 @@
 //!
 //! Once the API has stopped, another service can get its address, as often happens in Docker. That
 //! service's responses would be stored as the API's. After a failed connect, an address of a host
-//! name is therefore *in doubt* until it accepts a connection, and a lookup begun afterwards lists
-//! it. An earlier lookup proves nothing, because the address can change hands after it.
+//! name is therefore *in doubt* until it accepts a connection, and a resolution begun afterwards
+//! lists it. An earlier resolution proves nothing, because the address can change hands after it.
 //!
-//! Other addresses need no lookup to connect, so they keep working while DNS is slow or down.
+//! Other addresses need no resolution to connect, so they keep working while DNS is slow or down.
 //! The exception is [`Settings::confirms_every_address`].
 
 use std::{collections::HashMap, net::SocketAddr, time::Duration};
@@ -25,7 +25,7 @@ const FORGET_AFTER: Duration = Duration::from_secs(600);
 
 /// The addresses of one host name that are in doubt. It outlasts reloads.
 ///
-/// The parent module makes the lookups, which are numbered from 1 as they begin.
+/// The parent module makes the resolutions, which are numbered from 1 as they begin.
 #[derive(Debug, Default)]
 pub(in crate::upstream) struct HostName {
     state: watch::Sender<State>,
@@ -38,22 +38,22 @@ struct State {
     last_begun: u64,
     last_wanted: u64,
     last_ended: u64,
-    /// The answer to the lookup `last_ended`.
+    /// The answer to the resolution `last_ended`.
     answer: Answer,
 }
 
-/// The addresses that a lookup has listed, or why it has failed.
+/// The addresses that a resolution has listed, or why it has failed.
 pub(super) type Answer = Result<Vec<SocketAddr>, String>;
 
 #[derive(Debug)]
 struct Doubt {
     failed_at: Instant,
-    /// The first lookup that can end the doubt. `None` until the address accepts a connection.
-    first_lookup: Option<u64>,
+    /// The first resolution that can end the doubt. `None` until the address accepts a connection.
+    first_resolution: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Lookup {
+pub(super) struct Resolution {
     number: u64,
     /// Whether a connection has asked for it.
     pub(super) is_wanted: bool,
@@ -71,11 +71,11 @@ impl HostName {
         self.state.borrow().doubts.contains_key(&address)
     }
 
-    /// Runs `connecting`, and then waits for a lookup if `address` is in doubt. The caller applies
-    /// `connect_timeout`, which does not cancel the lookup.
+    /// Runs `connecting`, and then waits for a resolution if `address` is in doubt. The caller
+    /// applies `connect_timeout`, which does not cancel the resolution.
     ///
     /// # Errors
-    /// Fails if `connecting` does, or if the lookup fails or does not list `address`.
+    /// Fails if `connecting` does, or if the resolution fails or does not list `address`.
     pub(in crate::upstream) async fn connect<T>(
         &self,
         address: SocketAddr,
@@ -113,7 +113,7 @@ impl HostName {
         }
     }
 
-    pub(super) fn begin_lookup(&self) -> Lookup {
+    pub(super) fn begin_resolution(&self) -> Resolution {
         let mut number = 0;
         self.state.send_modify(|state| {
             state.last_begun += 1;
@@ -121,17 +121,17 @@ impl HostName {
         });
 
         let is_wanted = self.state.borrow().last_wanted == number;
-        Lookup { number, is_wanted }
+        Resolution { number, is_wanted }
     }
 
-    pub(super) fn end_lookup(&self, lookup: Lookup, answer: Answer) {
+    pub(super) fn end_resolution(&self, resolution: Resolution, answer: Answer) {
         self.state
-            .send_modify(|state| state.record_answer(lookup.number, answer));
+            .send_modify(|state| state.record_answer(resolution.number, answer));
     }
 
-    /// Waits until a connection asks for a later lookup than `lookup`.
-    pub(super) async fn wanted_after(&self, lookup: Lookup) {
-        self.wait_until(|state| state.last_wanted > lookup.number)
+    /// Waits until a connection asks for a later resolution than `resolution`.
+    pub(super) async fn wanted_after(&self, resolution: Resolution) {
+        self.wait_until(|state| state.last_wanted > resolution.number)
             .await;
     }
 
@@ -154,24 +154,27 @@ impl Default for State {
 }
 
 impl State {
-    /// Records that `address` has accepted an attempt that `started` then. Returns the lookup for
-    /// which the connection must wait, if any.
+    /// Records that `address` has accepted an attempt that `started` then. Returns the resolution
+    /// for which the connection must wait, if any.
     fn record_accepted(&mut self, address: SocketAddr, started: Instant) -> Option<u64> {
         let doubt = self.doubts.get_mut(&address)?;
         let next = self.last_begun + 1;
 
         // An attempt from before the failure may have been the last that the API accepted.
         if started >= doubt.failed_at {
-            doubt.first_lookup.get_or_insert(next);
+            doubt.first_resolution.get_or_insert(next);
         }
 
-        let wanted = doubt.first_lookup.unwrap_or(next).max(self.last_ended + 1);
+        let wanted = doubt
+            .first_resolution
+            .unwrap_or(next)
+            .max(self.last_ended + 1);
         self.last_wanted = self.last_wanted.max(wanted);
         Some(wanted)
     }
 
     fn record_answer(&mut self, number: u64, answer: Answer) {
-        // After a reload, the lookups of two configurations can overtake each other.
+        // After a reload, the resolutions of two configurations can overtake each other.
         if number < self.last_ended {
             return;
         }
@@ -179,7 +182,7 @@ impl State {
         if let Ok(listed) = &answer {
             self.doubts.retain(|address, doubt| {
                 if listed.contains(address) {
-                    doubt.first_lookup.is_none_or(|first| number < first)
+                    doubt.first_resolution.is_none_or(|first| number < first)
                 } else {
                     doubt.failed_at.elapsed() < FORGET_AFTER
                 }
@@ -215,7 +218,7 @@ impl Drop for Attempt<'_> {
 
         let doubt = Doubt {
             failed_at: now,
-            first_lookup: None,
+            first_resolution: None,
         };
         self.name.state.send_modify(|state| {
             state.doubts.insert(self.address, doubt);
@@ -250,39 +253,39 @@ mod tests {
         name.connect(ADDRESS, TIMEOUT, ready(Ok(()))).await
     }
 
-    fn look_up(name: &HostName, listed: &[SocketAddr]) {
-        let lookup = name.begin_lookup();
-        name.end_lookup(lookup, Ok(listed.to_vec()));
+    fn resolve(name: &HostName, listed: &[SocketAddr]) {
+        let resolution = name.begin_resolution();
+        name.end_resolution(resolution, Ok(listed.to_vec()));
     }
 
     #[tokio::test]
-    async fn connections_share_a_lookup_begun_after_the_first() {
+    async fn connections_share_a_resolution_begun_after_the_first() {
         let name = HostName::default();
         refuse(&name).await;
         let (mut first, mut second) = (pin!(accept(&name)), pin!(accept(&name)));
 
-        let early = name.begin_lookup();
+        let early = name.begin_resolution();
         assert!(first.as_mut().now_or_never().is_none());
-        name.end_lookup(early, Ok(vec![ADDRESS]));
+        name.end_resolution(early, Ok(vec![ADDRESS]));
         assert!(first.as_mut().now_or_never().is_none());
 
-        let shared = name.begin_lookup();
+        let shared = name.begin_resolution();
         assert!(second.as_mut().now_or_never().is_none());
-        name.end_lookup(shared, Ok(vec![ADDRESS]));
+        name.end_resolution(shared, Ok(vec![ADDRESS]));
         assert!(matches!(first.now_or_never(), Some(Ok(()))));
         assert!(matches!(second.now_or_never(), Some(Ok(()))));
         assert!(!name.is_in_doubt(ADDRESS));
     }
 
     #[tokio::test]
-    async fn failure_during_the_lookup_keeps_the_doubt() {
+    async fn failure_during_the_resolution_keeps_the_doubt() {
         let name = HostName::default();
         refuse(&name).await;
         assert!(accept(&name).now_or_never().is_none());
 
-        let lookup = name.begin_lookup();
+        let resolution = name.begin_resolution();
         refuse(&name).await;
-        name.end_lookup(lookup, Ok(vec![ADDRESS]));
+        name.end_resolution(resolution, Ok(vec![ADDRESS]));
 
         assert!(name.is_in_doubt(ADDRESS));
     }
@@ -297,7 +300,7 @@ mod tests {
         });
         timeout(TIMEOUT, overtaken).await.unwrap_err();
 
-        look_up(&name, &[ADDRESS]);
+        resolve(&name, &[ADDRESS]);
 
         assert!(name.is_in_doubt(ADDRESS));
     }
@@ -319,12 +322,12 @@ mod tests {
         let name = HostName::default();
         refuse(&name).await;
 
-        look_up(&name, &[]);
+        resolve(&name, &[]);
         sleep(FORGET_AFTER).await;
-        look_up(&name, &[ADDRESS]);
+        resolve(&name, &[ADDRESS]);
         assert!(name.is_in_doubt(ADDRESS));
 
-        look_up(&name, &[]);
+        resolve(&name, &[]);
         assert!(!name.is_in_doubt(ADDRESS));
     }
 }

@@ -52,7 +52,7 @@ impl Upstream {
         let mut checkers: Vec<Checker> = Vec::new();
 
         loop {
-            let next_lookup = self.balancer.resolver.next_lookup();
+            let next_answer = self.balancer.resolver.next_answer();
             let endpoints = self.balancer.resolver.all();
             self.balancer
                 .availability
@@ -69,7 +69,7 @@ impl Upstream {
                 }
             }
 
-            next_lookup.await;
+            next_answer.await;
         }
     }
 
@@ -122,7 +122,7 @@ impl Upstream {
         };
 
         let deadline = Instant::now() + self.settings.connect_timeout;
-        let _ = timeout_at(deadline, self.balancer.resolver.wait_for_first_lookups()).await;
+        let _ = timeout_at(deadline, self.balancer.resolver.wait_for_first_answers()).await;
 
         let deadline = Instant::now() + SLOW_AFTER;
         let check = async |endpoint: Arc<Endpoint>| {
