@@ -6,33 +6,55 @@ use oncegate_core::idempotency::protocol::rejection::SdkCategory;
 use crate::{fault::Fault, report::AnswerClass};
 
 /// The kind of a problem. It converts to the end of the `type` URI, such as `key-missing`.
-// A test compares the words between the braces with the reference, so variants have no comments.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::Display, strum::IntoStaticStr,
 )]
+#[cfg_attr(test, derive(strum::VariantNames))]
 #[strum(serialize_all = "kebab-case")]
 pub(crate) enum ProblemType {
+    /// The route requires a key, and the request has none.
     KeyMissing,
+    /// The key has the wrong syntax, or cannot be read.
     KeyInvalid,
+    /// The request has no usable credential for the route's `scope`.
     CallerUnknown,
+    /// The request is malformed or ambiguous.
     RequestInvalid,
+    /// The method is CONNECT or TRACE.
     MethodNotAllowed,
+    /// The body did not arrive within `server.body_timeout`.
     RequestTimeout,
+    /// An earlier request with this key is still running.
     InProgress,
+    /// The operation may or may not have been executed.
     OutcomeUnknown,
+    /// The operation was executed, but its response cannot be replayed.
     ResponseNotStored,
+    /// The key was first used with another credential or tenant.
     CallerChanged,
+    /// The operation was cancelled before it was executed.
     Cancelled,
+    /// The cancellation cannot be honoured, and the operation may have been executed.
     CancelUnsupported,
+    /// The body exceeds `max_request_body`.
     RequestTooLarge,
+    /// The key was used for a different request.
     KeyReused,
+    /// The request combines `chunked` with another transfer coding.
     NotImplemented,
+    /// The upstream cannot be reached or is down. A protected request was not executed.
     UpstreamUnreachable,
+    /// The store is unreachable, or accepts no new keys.
     StoreUnavailable,
+    /// The JWT keys could not be fetched, or the `forward-auth` lookup failed.
     IdentityUnavailable,
+    /// A limit on memory, connections, requests or space in the store was reached.
     Overloaded,
+    /// This instance is shutting down.
     Draining,
+    /// An unprotected or `replay.authorize` request timed out.
     UpstreamTimeout,
+    /// The upstream routes back to this instance.
     LoopDetected,
 }
 
@@ -167,5 +189,25 @@ impl ProblemType {
                 SdkCategory::from(status)
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use strum::VariantNames;
+
+    use super::*;
+
+    #[test]
+    fn reference_lists_exactly_these_types() {
+        let reference = include_str!("../../../../docs/reference/http.md");
+        let (_, table) = reference.split_once("| Status | Type | Cause |\n").unwrap();
+
+        let rows = table.lines().take_while(|line| line.starts_with('|'));
+        let documented: BTreeSet<_> = rows.filter_map(|row| row.split('`').nth(1)).collect();
+
+        assert_eq!(documented, ProblemType::VARIANTS.iter().copied().collect());
     }
 }

@@ -321,30 +321,6 @@ fn exit_code_table_matches_help() {
     );
 }
 
-#[test]
-fn problem_type_table_matches_source() {
-    let source = read_repo_file("src/proxy/reply/problem/problem_type.rs");
-    let variants = source
-        .split_once("enum ProblemType {")
-        .unwrap()
-        .1
-        .split_once('}')
-        .unwrap()
-        .0;
-    let variants: BTreeSet<_> = variants
-        .split_whitespace()
-        .map(|name| name.replace(',', "").to_lowercase())
-        .collect();
-    let documented = table_column(HTTP_REFERENCE, "Problem types", 1);
-    assert_eq!(
-        variants,
-        documented
-            .iter()
-            .map(|name| name.replace('-', ""))
-            .collect()
-    );
-}
-
 /// Returns the text of each section of the troubleshooting page by its anchor, without its
 /// subsections.
 fn troubleshooting_sections() -> BTreeMap<String, String> {
