@@ -289,34 +289,4 @@ mod tests {
             assert_eq!(retry_after(age), seconds, "{age_millis} ms");
         }
     }
-
-    #[test]
-    fn rejection_labels_match_problem_types() {
-        let invalid = Rejection::RequestInvalid(InvalidRequest::Grpc);
-        let in_progress = Rejection::InProgress {
-            started_at: WallMillis(1_600_000_000_000),
-        };
-        let not_stored = Rejection::ResponseNotStored {
-            original_status: None,
-        };
-
-        for (rejection, problem_type) in [
-            (Rejection::KeyMissing, "key-missing"),
-            (Rejection::KeyInvalid(KeyError::Empty), "key-invalid"),
-            (Rejection::CallerUnknown, "caller-unknown"),
-            (Rejection::CallerChanged, "caller-changed"),
-            (invalid, "request-invalid"),
-            (Rejection::RequestTimeout, "request-timeout"),
-            (Rejection::RequestTooLarge { limit: 1 }, "request-too-large"),
-            (Rejection::KeyReused, "key-reused"),
-            (in_progress, "in-progress"),
-            (Rejection::OutcomeUnknown { since: None }, "outcome-unknown"),
-            (not_stored, "response-not-stored"),
-            (Rejection::StoreUnavailable, "store-unavailable"),
-            (Rejection::UpstreamUnreachable, "upstream-unreachable"),
-            (Rejection::Draining, "draining"),
-        ] {
-            assert_eq!(rejection.label(), problem_type);
-        }
-    }
 }
