@@ -203,7 +203,7 @@ groups:
           severity: ticket
         annotations:
           summary: "The store of {{ $labels.instance }} is more than half full"
-          description: "New keys will be rejected as it fills. Raise maxmemory with CONFIG SET, raise `store.max_size`, shorten `retention`, or look for records to purge with `oncegate keys purge --status 4xx --newer-than 1h --dry-run` (docs/guides/redis.md#sizing)."
+          description: "New keys will be rejected as it fills. Raise maxmemory with CONFIG SET and in Redis's configuration, raise `store.max_size`, shorten `retention`, or look for records to purge with `oncegate keys purge --status 4xx --newer-than 1h --dry-run` (docs/guides/redis.md#sizing)."
           runbook: docs/troubleshooting.md#the-store-is-filling
 
       - alert: OncegateStoreDown

@@ -29,7 +29,8 @@ pub enum LossCause {
     /// Redis evicted keys.
     #[error(
         "Redis has evicted keys, possibly including oncegate records: set maxmemory-policy \
-         noeviction with CONFIG SET, or move to a dedicated Redis with `oncegate migrate`"
+         noeviction with CONFIG SET and in its configuration, or move to a dedicated Redis with \
+         `oncegate migrate`"
     )]
     Evicted,
     /// The Redis clock jumped forward, expiring records early.
@@ -42,8 +43,8 @@ pub enum LossCause {
     /// A claim disappeared while its request was executing.
     #[error(
         "a record was deleted or evicted from Redis before it expired, and others may be missing \
-         too: set maxmemory-policy noeviction with CONFIG SET, and leave a shared Redis with \
-         `oncegate migrate`"
+         too: set maxmemory-policy noeviction with CONFIG SET and in its configuration, and \
+         leave a shared Redis with `oncegate migrate`"
     )]
     RecordMissing,
 }

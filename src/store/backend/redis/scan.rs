@@ -96,8 +96,8 @@ fn explain_missing_permission(error: StoreError) -> StoreError {
         && refusal.kind == RefusalKind::DeniedByAcl
         && refusal.message.contains("'scan'")
     {
-        let text =
-            "the Redis user in store.url is not allowed to list keys: run ACL SETUSER <user> +scan";
+        let text = "the Redis user in store.url is not allowed to list keys: run ACL SETUSER \
+                    <user> +scan, and add +scan in Redis's configuration";
         return StoreError::Refused(Refusal::new(refusal.cause, text));
     }
     error

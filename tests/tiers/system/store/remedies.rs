@@ -76,6 +76,22 @@ fn printed_steps_turn_on_appendonly_and_keep_the_records() {
 }
 
 #[test]
+fn advice_for_a_full_redis_also_names_its_configuration() {
+    let (redis, upstream) = (RedisServer::start(), Upstream::payments());
+    let config = Proxy::builder(&upstream).store(&redis.url());
+    let proxy = config.start();
+
+    redis.command(&["CONFIG", "SET", "maxmemory", "1"]);
+
+    proxy.wait_log_text("raise maxmemory with CONFIG SET and in its configuration");
+    let advice = advice(&config, "store memory");
+    assert!(
+        advice.contains("CONFIG SET and in Redis's configuration"),
+        "{advice}"
+    );
+}
+
+#[test]
 fn records_move_from_an_evicting_redis_to_a_dedicated_one() {
     let (shared, dedicated) = (RedisServer::start_with(&[]), RedisServer::start());
     let upstream = Upstream::payments();

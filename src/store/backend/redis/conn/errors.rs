@@ -27,7 +27,10 @@ pub(crate) enum TopologyKind {
 
 /// The error codes that prove that a command was not applied, as `(code, remedy)`.
 const REFUSAL_CODES: [(&str, &str); 21] = [
-    ("OOM", "Redis is full: raise maxmemory with CONFIG SET"),
+    (
+        "OOM",
+        "Redis is full: raise maxmemory with CONFIG SET and in its configuration",
+    ),
     (
         "MISCONF",
         "Redis cannot write to disk: check its log, free space and data directory permissions",
@@ -63,7 +66,8 @@ const REFUSAL_CODES: [(&str, &str); 21] = [
     ),
     (
         "NOPERM",
-        "the Redis user in store.url lacks a permission: grant it with ACL SETUSER",
+        "the Redis user in store.url lacks a permission: grant it with ACL SETUSER and in Redis's \
+         configuration",
     ),
     (
         "NOSCRIPT",
@@ -87,7 +91,8 @@ const REFUSAL_CODES: [(&str, &str); 21] = [
     ),
     (
         "DENIED",
-        "Redis is in protected mode: set a Redis password or `protected-mode no` with CONFIG SET",
+        "Redis is in protected mode: set a Redis password or `protected-mode no`, with CONFIG SET \
+         and in its configuration",
     ),
     ("EXECABORT", "Redis aborted a transaction"),
     (
@@ -115,7 +120,8 @@ const TOO_MANY_CLIENTS: &str = "max number of clients";
 const REFUSAL_PREFIXES: [(&str, &str); 9] = [
     (
         TOO_MANY_CLIENTS,
-        "raise maxclients in Redis with CONFIG SET, or close unused client connections",
+        "raise maxclients in Redis with CONFIG SET and in its configuration, or close unused \
+         client connections",
     ),
     ("The user executing the script can't", SCRIPT_PERMISSION),
     // Valkey and newer versions of Redis word a script's missing permission like this.

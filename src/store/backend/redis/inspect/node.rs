@@ -263,7 +263,8 @@ impl<'a> NodeInspector<'a> {
         if evicted > 0 {
             let message =
                 format!("{evicted} keys were evicted, possibly including oncegate records");
-            let remedy = "set maxmemory-policy noeviction and raise maxmemory, with CONFIG SET";
+            let remedy = "set maxmemory-policy noeviction and raise maxmemory, with CONFIG SET \
+                          and in Redis's configuration";
             return Finding::error(check, message, remedy);
         }
 
@@ -285,11 +286,13 @@ impl<'a> NodeInspector<'a> {
             Finding::error(
                 check,
                 message,
-                "raise maxmemory with CONFIG SET, or shorten `retention`",
+                "raise maxmemory with CONFIG SET and in Redis's configuration, or shorten \
+                 `retention`",
             )
         } else if percent >= MEMORY_WARNING_PERCENT {
             let remedy = format!(
-                "raise maxmemory with CONFIG SET: new keys get 503 above {SUSPEND_PERCENT} %"
+                "raise maxmemory with CONFIG SET and in Redis's configuration: new keys get 503 \
+                 above {SUSPEND_PERCENT} %"
             );
             Finding::warning(check, message, remedy)
         } else {

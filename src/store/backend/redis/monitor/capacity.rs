@@ -63,7 +63,7 @@ async fn test_write(
     match router.sender(&key).command(write).await {
         Err(StoreError::Refused(refusal)) if refusal.kind == RefusalKind::OutOfMemory => {
             let message = "Redis rejected a write because it is out of memory: raise maxmemory \
-                           with CONFIG SET";
+                           with CONFIG SET and in its configuration";
             Ok(Some(LowCapacity {
                 reason: SuspendReason::Full,
                 message: message.to_owned(),
@@ -104,8 +104,9 @@ pub(crate) fn check_space(space: Option<Space>, was_full: bool) -> Option<LowCap
 
     let message = format!(
         "Redis is using {} of {} (maxmemory), and the rest is reserved for running executions: \
-         raise maxmemory with CONFIG SET, shorten retention, or move to a larger Redis with \
-         `oncegate migrate`. `oncegate keys purge` frees space too, but its keys can execute again",
+         raise maxmemory with CONFIG SET and in its configuration, shorten retention, or move to \
+         a larger Redis with `oncegate migrate`. `oncegate keys purge` frees space too, but its \
+         keys can execute again",
         format_mib(used),
         format_mib(limit)
     );

@@ -218,7 +218,8 @@ pub(crate) fn setuser_hint(options: &ConnectOptions) -> String {
         .map(|permission| format!(" +{}", permission.name))
         .collect();
     format!(
-        "Required permissions: ACL SETUSER oncegate on >PASSWORD ~{}:* resetchannels -@all{rules}",
+        "Grant these permissions, also in Redis's configuration: \
+         ACL SETUSER oncegate on >PASSWORD ~{}:* resetchannels -@all{rules}",
         options.namespace
     )
 }
