@@ -19,7 +19,7 @@ use hyper_util::{
 };
 use rustls::{ClientConfig, RootCertStore};
 
-use crate::tls;
+use crate::{host_port::dns_note, tls};
 
 const USER_AGENT: &str = concat!("oncegate/", env!("CARGO_PKG_VERSION"));
 
@@ -95,6 +95,7 @@ impl HttpClient {
         // After a timeout, this handle tells whether a connection had been established. If not,
         // nothing was sent.
         let connection = capture_connection(&mut request);
+        let note = request.uri().host().map_or("", dns_note);
 
         let timeout = self.limits.timeout;
         if let Ok(result) = tokio::time::timeout(timeout, self.exchange(request)).await {
@@ -105,7 +106,7 @@ impl HttpClient {
         if was_connected {
             Err(RequestError::Timeout(timeout))
         } else {
-            Err(RequestError::Connect("connection timed out".to_owned()))
+            Err(RequestError::Connect(format!("connection timed out{note}")))
         }
     }
 

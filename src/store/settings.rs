@@ -217,6 +217,18 @@ pub struct PostgresAddress {
     pub max_connections: usize,
 }
 
+impl PostgresAddress {
+    /// The default `connect_timeout`, unless `store.timeout` is longer. A login takes many round
+    /// trips and starts a new server process.
+    const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+    /// Returns the time allowed for resolving one host, connecting to it and logging in.
+    pub(crate) fn time_to_connect(&self, store_timeout: Duration) -> Duration {
+        self.connect_timeout
+            .unwrap_or(Self::CONNECT_TIMEOUT.max(store_timeout))
+    }
+}
+
 /// libpq's `sslmode`, from the least to the most strict. Any connection with TLS verifies the
 /// issuer if a CA is given.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::EnumString)]

@@ -27,16 +27,13 @@ use super::{
     tls_connector::Tls,
 };
 use crate::{
+    host_port::dns_note,
     store::{
         CredentialSource, Credentials, PostgresAddress, Settings,
         checks::address::{AddressCheck, Target},
     },
     telemetry::log::with_sources,
 };
-
-/// The default `connect_timeout`, unless `store.timeout` is longer. A login takes many round trips
-/// and starts a new server process.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How a new connection treats the schema `oncegate`, which holds the store's tables.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -138,12 +135,13 @@ impl Connector {
             .credentials
             .candidates(&self.address.credentials, self.timeout)
             .await;
-        let default_timeout = CONNECT_TIMEOUT.max(self.timeout);
-        let limit = self.address.connect_timeout.unwrap_or(default_timeout);
+        let limit = self.address.time_to_connect(self.timeout);
 
-        timeout(limit, self.log_in_and_check(target, &candidates, schema))
-            .await
-            .map_err(|_| ConnectError::new(Cause::TimedOut, format!("no reply within {limit:?}")))?
+        let connecting = self.log_in_and_check(target, &candidates, schema);
+        timeout(limit, connecting).await.map_err(|_| {
+            let message = format!("no reply within {limit:?}{}", dns_note(target.host));
+            ConnectError::new(Cause::TimedOut, message)
+        })?
     }
 
     /// Tells the address check that a connection has reached the primary `server`.

@@ -20,6 +20,7 @@ use tokio::{
 
 use super::errors::{TopologyKind, is_misconfiguration, not_redis, was_dropped};
 use crate::{
+    host_port::dns_note,
     runtime::descriptors,
     store::{
         CredentialSource, Credentials, Location, RedisEndpoint, Settings,
@@ -202,14 +203,14 @@ async fn dial(
     let (host, port) = match endpoint {
         RedisEndpoint::Tcp(host, port) | RedisEndpoint::Tls(host, port) => (host.as_str(), *port),
         RedisEndpoint::Unix(path) => {
-            let stream = open_socket(options, UnixStream::connect(path)).await?;
+            let stream = open_socket(options, None, UnixStream::connect(path)).await?;
             return Ok(Box::new(stream));
         }
     };
 
     let stream = match options.ip {
-        Some(ip) => open_socket(options, TcpStream::connect((ip, port))).await?,
-        None => open_socket(options, TcpStream::connect((host, port))).await?,
+        Some(ip) => open_socket(options, None, TcpStream::connect((ip, port))).await?,
+        None => open_socket(options, Some(host), TcpStream::connect((host, port))).await?,
     };
     set_socket_options(&stream)?;
     let Some(tls) = &options.tls else {
@@ -230,11 +231,13 @@ async fn dial(
 /// The error for a late connection is not a timeout, which is kept for a server that is slow.
 async fn open_socket<S>(
     options: &ConnectOptions,
+    host_to_resolve: Option<&str>,
     connecting: impl Future<Output = io::Result<S>>,
 ) -> Result<S, RedisError> {
     let limit = options.timeout;
     let Ok(connected) = timeout(limit, connecting.inspect_err(descriptors::observe)).await else {
-        let text = format!("no connection within {limit:?}");
+        let note = host_to_resolve.map_or("", dns_note);
+        let text = format!("no connection within {limit:?}{note}");
         return Err(io::Error::new(io::ErrorKind::HostUnreachable, text).into());
     };
 
