@@ -1,5 +1,7 @@
 //! The checks behind `oncegate doctor`. They do not start the proxy or modify records.
 
+mod dns;
+
 use std::{
     collections::BTreeMap,
     error::Error,
@@ -38,12 +40,13 @@ pub(crate) struct CheckResults {
     pub(crate) is_store_new: bool,
 }
 
-/// Checks the upstream, lookup services, the store, the certificates, the file descriptor limit and
-/// the admin settings.
+/// Checks DNS, the upstream, lookup services, the store, the certificates, the file descriptor
+/// limit and the admin settings.
 pub(crate) async fn run_checks(settings: &Settings) -> CheckResults {
     // The checks run one after another, because they measure latency, and the store's disk sync
     // would distort concurrent measurements.
-    let mut findings = vec![check_upstream(settings).await];
+    let mut findings = dns::check(settings).await;
+    findings.push(check_upstream(settings).await);
     findings.extend(check_health_uri(&settings.upstream).await);
     findings.extend(check_forward_auth(settings).await);
     for (url, service) in &settings.proxy.lookup_services {

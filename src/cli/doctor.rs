@@ -31,8 +31,8 @@ const LIMITS: Limits = Limits {
 /// Prints one line per check and suggests a fix for each problem. Run it as the same user as
 /// oncegate.
 ///
-/// Connects to the upstream, and sends each forward-auth endpoint one request with an invented
-/// credential, which must not get an ID. For Redis, checks the version, role,
+/// Times DNS for each host name. Connects to the upstream, and sends each forward-auth endpoint one
+/// request with an invented credential, which must not get an ID. For Redis, checks version, role,
 /// eviction policy, persistence, replicas, clock, memory and ACL, including on failover candidates.
 /// For PostgreSQL, checks the version, role, fsync, schema, privileges, locks and standbys. For the
 /// embedded store, checks the file, free space and sync time. Test writes are removed afterwards.

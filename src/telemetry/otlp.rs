@@ -6,6 +6,8 @@
 //! The OpenTelemetry crates provide spans, sampling, batching and encoding. [`crate::http_client`]
 //! sends the batches.
 
+use std::time::Duration;
+
 use http::{Method, StatusCode, Version};
 use oncegate_core::idempotency::RecordId;
 use tokio::time::Instant;
@@ -38,6 +40,13 @@ pub(crate) const BUILT_IN: bool = cfg!(feature = "otlp");
 pub struct Settings {
     /// The collector's base URL, without `/v1/traces`.
     pub endpoint: Option<String>,
+}
+
+/// The server that receives the traces.
+pub(crate) struct Collector {
+    pub(crate) host: String,
+    /// The time limit for one export.
+    pub(crate) timeout: Duration,
 }
 
 const TRACES_ENDPOINT_VAR: &str = "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT";

@@ -8,7 +8,7 @@ use std::time::Duration;
 use http::{HeaderMap, Method, StatusCode};
 use tokio::time::Instant;
 
-use super::{RequestInfo, ResponseInfo, Settings, endpoint_variable};
+use super::{Collector, RequestInfo, ResponseInfo, Settings, endpoint_variable};
 use crate::telemetry::{
     metrics::Sample,
     trace_context::{TraceContext, TraceId},
@@ -42,6 +42,10 @@ impl Tracer {
             );
         }
         Self(())
+    }
+
+    pub(crate) fn collector(_settings: &Settings) -> Option<Collector> {
+        None
     }
 
     pub fn start_request<'a>(

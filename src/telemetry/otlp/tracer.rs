@@ -21,7 +21,7 @@ use opentelemetry_sdk::{
 use tokio::{task::spawn_blocking, time::timeout};
 
 use super::{
-    RequestInfo, RequestSpan, Settings, TRACES_ENDPOINT_VAR, endpoint_variable, env_var,
+    Collector, RequestInfo, RequestSpan, Settings, TRACES_ENDPOINT_VAR, endpoint_variable, env_var,
     exporter::{Counts, Exporter},
     is_disabled,
 };
@@ -92,6 +92,15 @@ impl Tracer {
                 Self(None)
             }
         }
+    }
+
+    /// Returns the collector that [`Self::start`] would export to, if any.
+    pub(crate) fn collector(settings: &Settings) -> Option<Collector> {
+        let uri: Uri = Endpoint::find(settings)?.url.parse().ok()?;
+        Some(Collector {
+            host: uri.host()?.to_owned(),
+            timeout: export_timeout(),
+        })
     }
 
     fn try_start(url: &str, counts: &Arc<Counts>) -> Result<Self, String> {

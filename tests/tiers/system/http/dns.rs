@@ -1,6 +1,7 @@
 //! A host name in `upstream.url` whose addresses change while the old ones stay up and their
 //! connections stay busy.
 
+mod diagnosis;
 mod network;
 mod restarts;
 
