@@ -254,9 +254,9 @@ pub(super) struct Store {
     #[schemars(extend("default" = ""))]
     pub(super) hash_key: Located<SecretKey>,
     /// Number of Redis replicas that must acknowledge the reservation of an idempotency key, and
-    /// later its outcome. With `0`, a failover can lose recent records. Sentinel and Cluster
-    /// require a value. For other URLs, an empty value means `0`. See [what happens when replicas
-    /// are missing](redis.md#when-replicas-are-missing).
+    /// later its outcome. Unless it counts all replicas, even a planned failover can lose recent
+    /// records. Sentinel and Cluster require a value. For other URLs, an empty value means `0`. See
+    /// [what happens when replicas are missing](redis.md#when-replicas-are-missing).
     #[schemars(extend("default" = ""))]
     pub(super) wait_replicas: Located<ReplicaCount>,
     /// Credentials for the Sentinels: `USER:PASS` or `:PASS`. oncegate uses the credentials in

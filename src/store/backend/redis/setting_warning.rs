@@ -32,9 +32,9 @@ pub(crate) enum SettingWarning {
     )]
     Unbounded,
     #[error(
-        "{connected} replicas are connected and store.wait_replicas is 0: a failover can lose \
-         recent records, and their retries would execute again; set store.wait_replicas to \
-         {connected}"
+        "{connected} replicas are connected and store.wait_replicas is 0: a failover, even a \
+         planned one, can lose recent records, and their retries would execute again; set \
+         store.wait_replicas to {connected}"
     )]
     ReplicasNotAwaited { connected: u32 },
     #[error(
@@ -43,8 +43,9 @@ pub(crate) enum SettingWarning {
     )]
     FewerReplicas { connected: u32, required: u32 },
     #[error(
-        "{connected} replicas are connected and store.wait_replicas is {required}: after a network \
-         partition, two primaries could both accept claims; set store.wait_replicas to {connected}"
+        "{connected} replicas are connected and store.wait_replicas is {required}: a failover, \
+         even a planned one, can lose recent records, and their retries would execute again; set \
+         store.wait_replicas to {connected}"
     )]
     MoreReplicas { connected: u32, required: u32 },
 }
