@@ -21,7 +21,8 @@ use crate::{app::sample_probe::SampleProbe, config::Settings};
 ///
 /// Prints the matching route and its policy, whether the request is protected and what that
 /// assumes, how the caller is identified, the fingerprint and the record ID. Does not send the
-/// request or print credentials. Only --probe can print the key.
+/// request or print credentials. Only --probe can print the key. A JWT is not verified if jwt.jwks
+/// is a URL.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     /// Configuration file [default: $ONCEGATE_CONFIG, ./oncegate.toml, then
