@@ -5,6 +5,7 @@ use crate::{
     collector::{Collector, names, proxy_exporting_to},
     support::{
         client::Req,
+        doctor::{doctor, row},
         http1::DEADLINE,
         proxy::{Proxy, ProxyBuilder, run_cli_in},
         tls::TestCa,
@@ -16,6 +17,17 @@ const TRACEPARENT: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-
 
 fn proxy_with_unreachable_endpoint(upstream: &Upstream) -> ProxyBuilder {
     proxy_exporting_to(upstream, &format!("http://127.0.0.1:{}", refused_port()))
+}
+
+#[test]
+fn doctor_resolves_the_name_of_the_collector() {
+    let upstream = Upstream::payments();
+    let config = proxy_exporting_to(&upstream, "http://localhost:4318");
+    config.write();
+
+    let (_, rows) = doctor(&config.file());
+
+    assert!(row(&rows, "dns").contains("localhost resolved in"));
 }
 
 #[test]
