@@ -155,7 +155,7 @@ groups:
           severity: ticket
         annotations:
           summary: "Route {{ $labels.route }} stored or replayed server errors in the last hour"
-          description: "The API returned a 5xx, which retries get until the record expires. List them with `oncegate keys list --route '{{ $labels.route }}' --state completed --status 5xx`, and follow docs/guides/server-errors.md."
+          description: "The API returned a 5xx, which retries get until the record expires. List them with `oncegate keys list --route '{{ $labels.route }}' --state completed --status 5xx`, and follow docs/guides/unknown-outcomes.md."
           runbook: docs/troubleshooting.md#other-responses
 
       - alert: OncegateServerErrorReplayed
@@ -165,7 +165,7 @@ groups:
           severity: page
         annotations:
           summary: "Retries on route {{ $labels.route }} get a stored server error"
-          description: "The API returned a 5xx, which retries get until the record expires. List them with `oncegate keys list --route '{{ $labels.route }}' --state completed --status 5xx`, and follow docs/guides/server-errors.md."
+          description: "The API returned a 5xx, which retries get until the record expires. List them with `oncegate keys list --route '{{ $labels.route }}' --state completed --status 5xx`, and follow docs/guides/unknown-outcomes.md."
           runbook: docs/troubleshooting.md#other-responses
 
       - alert: OncegateMayHaveRunTwice
@@ -193,7 +193,7 @@ groups:
           severity: page
         annotations:
           summary: "The store of {{ $labels.instance }} has lost records"
-          description: "New keys get 503 for `store.quarantine`. After that, retries of lost keys execute again. Fix the cause shown in the oncegate log, and check your API for duplicates (docs/guides/redis.md#data-loss)."
+          description: "New keys get 503 for `store.quarantine`. After that, retries of lost keys execute again. Fix the cause shown in the oncegate log, and check your API for duplicates (docs/reference/redis.md#data-loss-detection)."
           runbook: docs/troubleshooting.md#the-record-was-gone
 
       # There is no `for`, because a flood of requests can fill the rest within minutes.
@@ -203,7 +203,7 @@ groups:
           severity: ticket
         annotations:
           summary: "The store of {{ $labels.instance }} is more than half full"
-          description: "New keys will be rejected as it fills. Raise maxmemory with CONFIG SET and in Redis's configuration, raise `store.max_size`, shorten `retention`, or look for records to purge with `oncegate keys purge --status 4xx --newer-than 1h --dry-run` (docs/guides/redis.md#sizing)."
+          description: "New keys will be rejected as it fills. Raise maxmemory with CONFIG SET and in Redis's configuration, raise `store.max_size`, shorten `retention`, or look for records to purge with `oncegate keys purge --status 4xx --newer-than 1h --dry-run` (docs/reference/redis.md#sizing)."
           runbook: docs/troubleshooting.md#the-store-is-filling
 
       - alert: OncegateStoreDown

@@ -427,7 +427,7 @@ tests:
               severity: page
             exp_annotations:
               summary: "Retries on route pay get a stored server error"
-              description: "The API returned a 5xx, which retries get until the record expires. List them with `oncegate keys list --route 'pay' --state completed --status 5xx`, and follow docs/guides/server-errors.md."
+              description: "The API returned a 5xx, which retries get until the record expires. List them with `oncegate keys list --route 'pay' --state completed --status 5xx`, and follow docs/guides/unknown-outcomes.md."
               runbook: docs/troubleshooting.md#other-responses
       - eval_time: 26m
         alertname: OncegateServerErrorReplayed
@@ -452,7 +452,7 @@ tests:
               severity: ticket
             exp_annotations:
               summary: "Route refund stored or replayed server errors in the last hour"
-              description: "The API returned a 5xx, which retries get until the record expires. List them with `oncegate keys list --route 'refund' --state completed --status 5xx`, and follow docs/guides/server-errors.md."
+              description: "The API returned a 5xx, which retries get until the record expires. List them with `oncegate keys list --route 'refund' --state completed --status 5xx`, and follow docs/guides/unknown-outcomes.md."
               runbook: docs/troubleshooting.md#other-responses
       - eval_time: 60m
         alertname: OncegateServerErrorsStored
@@ -463,7 +463,7 @@ tests:
               severity: ticket
             exp_annotations:
               summary: "Route pay stored or replayed server errors in the last hour"
-              description: "The API returned a 5xx, which retries get until the record expires. List them with `oncegate keys list --route 'pay' --state completed --status 5xx`, and follow docs/guides/server-errors.md."
+              description: "The API returned a 5xx, which retries get until the record expires. List them with `oncegate keys list --route 'pay' --state completed --status 5xx`, and follow docs/guides/unknown-outcomes.md."
               runbook: docs/troubleshooting.md#other-responses
       - eval_time: 63m
         alertname: OncegateServerErrorsStored
@@ -497,7 +497,7 @@ tests:
               severity: ticket
             exp_annotations:
               summary: "Route pay stored or replayed server errors in the last hour"
-              description: "The API returned a 5xx, which retries get until the record expires. List them with `oncegate keys list --route 'pay' --state completed --status 5xx`, and follow docs/guides/server-errors.md."
+              description: "The API returned a 5xx, which retries get until the record expires. List them with `oncegate keys list --route 'pay' --state completed --status 5xx`, and follow docs/guides/unknown-outcomes.md."
               runbook: docs/troubleshooting.md#other-responses
       - eval_time: 65m
         alertname: OncegateServerErrorsStored
@@ -586,7 +586,7 @@ tests:
               severity: page
             exp_annotations:
               summary: "The store of proxy-1 has lost records"
-              description: "New keys get 503 for `store.quarantine`. After that, retries of lost keys execute again. Fix the cause shown in the oncegate log, and check your API for duplicates (docs/guides/redis.md#data-loss)."
+              description: "New keys get 503 for `store.quarantine`. After that, retries of lost keys execute again. Fix the cause shown in the oncegate log, and check your API for duplicates (docs/reference/redis.md#data-loss-detection)."
               runbook: docs/troubleshooting.md#the-record-was-gone
       - eval_time: 19m
         alertname: OncegateStoreDataLoss
@@ -600,7 +600,7 @@ tests:
               severity: page
             exp_annotations:
               summary: "The store of proxy-1 has lost records"
-              description: "New keys get 503 for `store.quarantine`. After that, retries of lost keys execute again. Fix the cause shown in the oncegate log, and check your API for duplicates (docs/guides/redis.md#data-loss)."
+              description: "New keys get 503 for `store.quarantine`. After that, retries of lost keys execute again. Fix the cause shown in the oncegate log, and check your API for duplicates (docs/reference/redis.md#data-loss-detection)."
               runbook: docs/troubleshooting.md#the-record-was-gone
       - eval_time: 35m
         alertname: OncegateStoreDataLoss
@@ -623,7 +623,7 @@ tests:
               severity: ticket
             exp_annotations:
               summary: "The store of proxy-1 is more than half full"
-              description: "New keys will be rejected as it fills. Raise maxmemory with CONFIG SET and in Redis's configuration, raise `store.max_size`, shorten `retention`, or look for records to purge with `oncegate keys purge --status 4xx --newer-than 1h --dry-run` (docs/guides/redis.md#sizing)."
+              description: "New keys will be rejected as it fills. Raise maxmemory with CONFIG SET and in Redis's configuration, raise `store.max_size`, shorten `retention`, or look for records to purge with `oncegate keys purge --status 4xx --newer-than 1h --dry-run` (docs/reference/redis.md#sizing)."
               runbook: docs/troubleshooting.md#the-store-is-filling
 
   - interval: 1m

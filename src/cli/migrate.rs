@@ -124,6 +124,6 @@ fn print_tally(verb: &str, tally: &Tally, destination: &str) -> Result<Exit, Cli
     for id in &tally.first_conflicts {
         text.push_str(&format!("  {id}\n"));
     }
-    text.push_str("  hint: see \"Conflicts\" in docs/guides/migrate.md");
+    text.push_str("  hint: see docs/reference/cli.md#conflicts");
     Err(CliError::failed(text))
 }

@@ -181,7 +181,7 @@ pub(super) struct Upstream {
     pub(super) idle_reuse: Located<BoundedDuration<0>>,
     /// Maximum number of concurrent protected upstream requests. A request also counts while its
     /// outcome is being written to the store. A further request waits up to `connect_timeout`, and
-    /// then gets 503. Routes [share the limit](../guides/overload.md#keep-routes-apart), and part
+    /// then gets 503. Routes [share the limit](limits.md#limits-that-routes-share), and part
     /// of it can be reserved for each.
     #[schemars(extend("default" = 256))]
     pub(super) max_connections: Located<BoundedInt<1, 1_000_000>>,
@@ -245,7 +245,7 @@ pub(super) struct Store {
     #[schemars(extend("default" = ""))]
     pub(super) encryption_key: EncryptionKeys,
     /// Whether to compress responses before encrypting them. A record's size can then [reveal a
-    /// secret](../guides/encryption.md#save-memory). Every instance reads both encodings.
+    /// secret](../../SECURITY.md#with-an-encryption-key). Every instance reads both encodings.
     #[schemars(extend("default" = false))]
     pub(super) compress_encrypted: Located<bool>,
     /// Key for hashing record IDs, fingerprints and credentials. It has the same format as one

@@ -9,8 +9,8 @@ pub enum LossCause {
         "Redis lost oncegate's metadata: it was flushed or restarted empty, a slot was reassigned \
          without its keys, or an allkeys-* policy evicted the key. Turn on appendonly and \
          maxmemory-policy noeviction with CONFIG SET first, wait for the rewrite, and then change \
-         redis.conf (docs/guides/redis.md#change-a-redis-in-use). Fail over only to replicas that \
-         are in sync"
+         redis.conf (docs/reference/redis.md#change-a-redis-in-use). Fail over only to replicas \
+         that are in sync"
     )]
     EpochMissing,
     /// A partition has another epoch than this instance last read.

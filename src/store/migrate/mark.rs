@@ -99,7 +99,7 @@ pub(super) async fn report_lost_record(source: &Side, id: &RecordId) -> MigrateE
 pub(super) fn records_lost(evidence: &str) -> MigrateError {
     MigrateError::MarkLost(format!(
         "the source has lost records: {evidence}. Their retries would execute again on either \
-         store; see \"Lost records\" in docs/guides/migrate.md"
+         store; see docs/reference/cli.md#lost-records"
     ))
 }
 

@@ -147,7 +147,7 @@ impl Execution {
                 "the API answered 503 without saying that it did nothing, so the key is not \
                  released; set upstream.health_uri for outages, keep max_executions below the \
                  API's own limit, or add `Idempotency-Status: not-executed` to a 503 that precedes \
-                 every change (docs/guides/overload.md)"
+                 every change (docs/troubleshooting.md#your-api-is-overloaded)"
             );
         }
     }

@@ -23,7 +23,7 @@ use tokio_postgres::Client;
 use self::login::Login;
 use super::{
     connect_error::{Cause, ConnectError, classify, describe_error},
-    server::{self, GUIDE, READ_ONLY, Server},
+    server::{self, READ_ONLY, SETUP_DOC, Server},
     tls_connector::Tls,
 };
 use crate::{
@@ -255,7 +255,7 @@ async fn create_schema(client: &Client, before: &Server) -> Result<Server, Conne
         && !after.has_tables()
     {
         let cause = describe_error(&error);
-        let message = format!("cannot create the schema oncegate: {cause}; see {GUIDE}");
+        let message = format!("cannot create the schema oncegate: {cause}; see {SETUP_DOC}");
         return Err(ConnectError::new(Cause::Unusable, message));
     }
     Ok(after)

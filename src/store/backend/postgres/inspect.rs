@@ -14,7 +14,7 @@ use super::{
     connect_error::{ConnectError, describe_error},
     first_value, open_error,
     pool::Pool,
-    server::{FAILOVER_REMEDY, FAILOVER_RISK, GUIDE, Server},
+    server::{FAILOVER_REMEDY, FAILOVER_RISK, SETUP_DOC, Server},
 };
 use crate::{
     store::{
@@ -143,7 +143,7 @@ fn check_schema(server: &Server) -> Finding {
             return Finding::ok(check, "will be created on the first start");
         }
         let message = "missing, and the role cannot create it";
-        return Finding::error(check, message, format!("see {GUIDE}"));
+        return Finding::error(check, message, format!("see {SETUP_DOC}"));
     }
 
     if let Some(refusal) = server.schema_refusal() {

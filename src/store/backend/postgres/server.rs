@@ -19,7 +19,7 @@ const MIN_VERSION: i32 = 14;
 /// The version in `schema.sql`.
 const SCHEMA_VERSION: u32 = 1;
 
-pub(super) const GUIDE: &str = "docs/guides/postgresql.md";
+pub(super) const SETUP_DOC: &str = "docs/reference/postgresql.md#permissions";
 
 pub(super) const READ_ONLY: &str =
     "the database is read-only; check `default_transaction_read_only`";
@@ -212,7 +212,7 @@ impl Server {
         if !self.is_complete {
             return Some(format!(
                 "oncegate.settings or a function of oncegate is missing; keep the schema, and run \
-                 only the missing statement of schema.sql ({GUIDE})"
+                 only the missing statement of schema.sql ({SETUP_DOC})"
             ));
         }
 
@@ -224,7 +224,7 @@ impl Server {
 
         if !self.has_privileges {
             return Some(format!(
-                "the role lacks privileges on the schema oncegate; see {GUIDE}"
+                "the role lacks privileges on the schema oncegate; see {SETUP_DOC}"
             ));
         }
         None

@@ -66,7 +66,7 @@ impl SettingWarning {
     pub(crate) fn remedy(self) -> &'static str {
         match self {
             Self::NotDurable => {
-                "keep to that order; see docs/guides/redis.md#change-a-redis-in-use"
+                "keep to that order; see docs/reference/redis.md#change-a-redis-in-use"
             }
             Self::Evicting | Self::EvictingMetadata | Self::Unbounded => CHANGE_SETTING,
             Self::ReplicasNotAwaited { .. }

@@ -57,7 +57,7 @@ const KEY: &str = "KEY";
 /// A script with the flags of the real ones. Redis treats it as a write.
 const SCRIPT: &str = "#!lua flags=allow-oom\nreturn 1";
 
-/// All permissions, in the order of `docs/guides/redis.md`.
+/// All permissions, in the order of `docs/reference/redis.md`.
 ///
 /// `SET` and `ZADD` change nothing, because `XX` lets them update only what already exists.
 static PERMISSIONS: [Permission; 24] = [
