@@ -36,6 +36,7 @@ mod file_error;
 mod host_port;
 mod http_client;
 mod jwt;
+mod plural;
 mod proxy;
 mod report;
 mod runtime;

@@ -5,9 +5,12 @@ use std::path::PathBuf;
 use super::{
     Exit, config_lookup,
     error::CliError,
-    output::{self, Format, pluralize},
+    output::{self, Format},
 };
-use crate::config::{self, ConfigSource, Diagnostic, Flags, Severity};
+use crate::{
+    config::{self, ConfigSource, Diagnostic, Flags, Severity},
+    plural::pluralize,
+};
 
 /// Validate configuration files
 ///

@@ -27,6 +27,7 @@ use self::{
     relay::{Relay, Target},
 };
 use super::{Exit, blocking::block_on, error::CliError, output};
+use crate::plural::pluralize;
 
 /// Time that the command gets to end by itself once the relay refuses writes.
 const COMMAND_GRACE: Duration = Duration::from_secs(5);
@@ -133,7 +134,7 @@ impl Args {
         if failures.is_empty() {
             let summary = match self.fault {
                 Fault::LostResponse => {
-                    let losses = output::pluralize(self.operations, "response");
+                    let losses = pluralize(self.operations, "response");
                     format!("{losses} lost and replayed")
                 }
                 Fault::Unknown => "1 execution, and the command reported no success".to_owned(),

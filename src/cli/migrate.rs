@@ -8,6 +8,7 @@ use super::{Exit, blocking::block_on, config_lookup, error::CliError, output};
 use crate::{
     app::migrate::{Messages, MigrateError, Migration, Tally},
     config,
+    plural::pluralize,
 };
 
 /// Copy the records of another store into the configured one (experimental)
@@ -110,7 +111,7 @@ fn print_abort(source: &str, was_marked: bool) -> Exit {
 }
 
 fn print_tally(verb: &str, tally: &Tally, destination: &str) -> Result<Exit, CliError> {
-    let copied = output::pluralize(tally.copied, "record");
+    let copied = pluralize(tally.copied, "record");
     let present = tally.present;
     let printed = output::print(&format!(
         "{verb} {copied} to {destination}, which already had {present}\n"
@@ -119,7 +120,7 @@ fn print_tally(verb: &str, tally: &Tally, destination: &str) -> Result<Exit, Cli
         return Ok(printed);
     }
 
-    let count = output::pluralize(tally.conflicts, "ID");
+    let count = pluralize(tally.conflicts, "ID");
     let mut text = format!("the destination has a different record under {count}:\n");
     for id in &tally.first_conflicts {
         text.push_str(&format!("  {id}\n"));

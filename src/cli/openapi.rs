@@ -17,6 +17,7 @@ use self::{
     document::{Document, Server},
 };
 use super::{Exit, config_lookup, error::CliError, output};
+use crate::plural::pluralize;
 
 /// Add the idempotency header and errors to an OpenAPI document (experimental)
 ///
@@ -95,7 +96,7 @@ fn is_same_file(one: &Path, other: &Path) -> bool {
 }
 
 fn summary(name: &str, augmented: &Augmented) -> String {
-    let total = output::pluralize(augmented.operations, "operation");
+    let total = pluralize(augmented.operations, "operation");
     let mut text = format!(
         "{name}: {total}, {} protected, {} changed\n",
         augmented.protected, augmented.changed

@@ -86,10 +86,3 @@ pub(super) fn paint(style: Style, text: &str) -> String {
 pub(super) fn diagnostics(diagnostics: &[Diagnostic]) -> String {
     config::render(diagnostics, has_color(&io::stderr()))
 }
-
-/// Formats a count with its noun: `1 route`, `2 routes`.
-pub(super) fn pluralize(number: impl ToString, noun: &str) -> String {
-    let number = number.to_string();
-    let ending = if number == "1" { "" } else { "s" };
-    format!("{number} {noun}{ending}")
-}

@@ -13,8 +13,9 @@ use super::{
     error::CliError,
     output::{self, Format},
 };
-use crate::report::{
-    AnswerRow, Count, Line, Repeats, Report, RouteReport, Severity, Summary, Trouble,
+use crate::{
+    plural::pluralize,
+    report::{AnswerRow, Count, Line, Repeats, Report, RouteReport, Severity, Summary, Trouble},
 };
 
 /// Show what clients are getting, an instance's problems, and the counts of each route
@@ -52,7 +53,7 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     let problems = report.problems.iter().chain(of_routes);
     let kinds: BTreeSet<&str> = problems.map(|problem| problem.kind.into()).collect();
     if args.check && !kinds.is_empty() {
-        let count = output::pluralize(kinds.len(), "problem");
+        let count = pluralize(kinds.len(), "problem");
         let kinds = Vec::from_iter(kinds).join(", ");
         return Err(CliError::failed(format!("{count} found: {kinds}")));
     }

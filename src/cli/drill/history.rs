@@ -11,7 +11,7 @@ use http::Response;
 use oncegate_core::idempotency::policy::STATUS_HEADER;
 
 use super::fields::Fields;
-use crate::cli::output::pluralize;
+use crate::plural::pluralize;
 
 /// What the client gets in place of a success.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]

@@ -26,9 +26,10 @@ use super::{
 };
 use crate::{
     app::{ListenAddress, rejection_status},
-    cli::{derive_id, output::pluralize},
+    cli::derive_id,
     config::{Settings, format_duration, format_size},
     jwt::{self, JwksSource, KeySet, Trust},
+    plural::pluralize,
 };
 
 const SHADOW_NOTE: &str = "forwarded unchanged and counted; the result in enforce mode would be:";

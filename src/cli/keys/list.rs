@@ -11,6 +11,7 @@ use crate::{
         api_types::{ListQuery, RecordInfo, RecordPage, RecordState},
     },
     cli::output,
+    plural::pluralize,
 };
 
 /// List records
@@ -102,7 +103,7 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     for page in client.record_pages(filters) {
         let page = page?;
         scanned += page.scanned;
-        progress.set_message(format!("read {}", output::pluralize(scanned, "record")));
+        progress.set_message(format!("read {}", pluralize(scanned, "record")));
 
         let is_first_output = listing.records.is_empty();
         let added = listing.add_page(page);

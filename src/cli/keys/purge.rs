@@ -15,10 +15,8 @@ use crate::{
         age::Age,
         api_types::{PurgePage, PurgeRequest, RecordInfo},
     },
-    cli::{
-        admin_client::AdminClient,
-        output::{self, pluralize},
-    },
+    cli::{admin_client::AdminClient, output},
+    plural::pluralize,
 };
 
 /// Delete completed records to free space in the store

@@ -20,6 +20,7 @@ use crate::{
     cli::{admin_client::AdminClient, config_lookup, derive_id, output},
     config::{Flags, Settings},
     jwt,
+    plural::pluralize,
 };
 
 /// The lengths of a record ID, from the console's short form to the full one.
@@ -282,7 +283,7 @@ fn find_unresolved(client: &AdminClient, prefix: &str) -> Result<RecordId, CliEr
         return id.parse().map_err(CliError::failed);
     }
 
-    let records = output::pluralize(ids.len(), "unresolved record");
+    let records = pluralize(ids.len(), "unresolved record");
     Err(CliError::failed(format!(
         "the IDs of {records} start with {prefix}\n  \
          hint: use the full ID from `oncegate keys list --search {prefix}`"

@@ -5,7 +5,7 @@ use std::time::Duration;
 use http::HeaderName;
 use oncegate_core::idempotency::{FieldSource, Policy};
 
-use crate::cli::output::pluralize;
+use crate::plural::pluralize;
 
 /// Formats a duration in its largest exact unit, such as `7 days` or `90 seconds`.
 pub(super) fn duration(duration: Duration) -> String {
