@@ -16,7 +16,7 @@ pub(crate) use self::{
         Repeats, Series, Severity, Summary, Trouble, View,
     },
 };
-use crate::fault::Fault;
+use crate::{fault::Fault, plural::pluralize};
 
 /// How long a data loss or a bypass of the store remains a problem.
 pub(crate) const INCIDENT_PERIOD: Duration = Duration::from_secs(24 * 60 * 60);
@@ -154,12 +154,6 @@ pub(crate) struct ShadowCounts {
     pub(crate) repeated_hashes: u64,
 }
 
-/// Formats a count as `1 route` or `2 routes`.
-pub(crate) fn counted(count: u64, noun: &str) -> String {
-    let ending = if count == 1 { "" } else { "s" };
-    format!("{count} {noun}{ending}")
-}
-
 pub(crate) fn requests(count: u64) -> String {
-    counted(count, "request")
+    pluralize(count, "request")
 }

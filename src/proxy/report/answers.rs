@@ -10,12 +10,13 @@ use super::{
 };
 use crate::{
     fault::Cause,
+    plural::pluralize,
     proxy::{
         IdempotencyStatus::{NotExecuted, Replayed, Unprotected},
         recent::{Answer, Tally},
         reply::problem::cause,
     },
-    report::{AnswerClass, AnswerRow, Answers, RECENT_MINUTES, Repeats, Series, counted},
+    report::{AnswerClass, AnswerRow, Answers, RECENT_MINUTES, Repeats, Series},
 };
 
 /// The calls to the upstream that have not ended.
@@ -97,7 +98,7 @@ fn successes_text(successes: Tally, redirects: u64, protected: u64, now: WallMil
 
     let mut text = format!(
         "{count} of {} got {answer}",
-        counted(protected, "protected request")
+        pluralize(protected, "protected request")
     );
     if count > 0 {
         text += &format!(

@@ -1,7 +1,8 @@
 //! Chooses the problems and notes that get a line of their own.
 
-use crate::report::{
-    Checks, Kind, Line, Notice, RouteReport, Severity, UNKNOWN_REMEDY, View, counted,
+use crate::{
+    plural::pluralize,
+    report::{Checks, Kind, Line, Notice, RouteReport, Severity, UNKNOWN_REMEDY, View},
 };
 
 /// Returns the lines below the parties: unknown outcomes, and the other problems.
@@ -36,7 +37,7 @@ fn unknown_outcomes(checks: &Checks) -> Option<Line> {
         return None;
     }
 
-    let outcomes = counted(checks.unknown_records.into(), "unknown outcome");
+    let outcomes = pluralize(checks.unknown_records, "unknown outcome");
     let notice = Notice::new(Kind::Unresolved, format!("{outcomes} to resolve"));
     line(&notice.remedy(UNKNOWN_REMEDY), Severity::Warning)
 }

@@ -9,8 +9,9 @@ use super::{
 };
 use crate::{
     fault::Party,
+    plural::pluralize,
     proxy::IdempotencyStatus,
-    report::{Checks, PartyState, RouteReport, Trouble, counted, requests},
+    report::{Checks, PartyState, RouteReport, Trouble, requests},
 };
 
 pub(super) struct Parties<'a> {
@@ -87,8 +88,8 @@ impl Parties<'_> {
         };
 
         match (count(Mode::Enforce), count(Mode::Shadow)) {
-            (enforced, 0) => format!("{} enforced", counted(enforced, "route")),
-            (0, shadowed) => format!("{} in shadow mode", counted(shadowed, "route")),
+            (enforced, 0) => format!("{} enforced", pluralize(enforced, "route")),
+            (0, shadowed) => format!("{} in shadow mode", pluralize(shadowed, "route")),
             (enforced, shadowed) => {
                 format!("{enforced} of {} routes enforced", enforced + shadowed)
             }
@@ -103,7 +104,7 @@ impl Parties<'_> {
         let stored = total(self.traffic, |answer| {
             answer.is(IdempotencyStatus::Executed) && !answer.repeat
         });
-        format!("{} stored", counted(stored.count(), "new answer"))
+        format!("{} stored", pluralize(stored.count(), "new answer"))
     }
 
     fn api_fact(&self) -> String {
