@@ -294,8 +294,8 @@ pub(super) fn time_for_attempt(
 /// Records for `endpoint` whether connecting to it succeeded.
 ///
 /// If the upstream has only one address, that is not skipped, because no other could take its
-/// requests. It may already be skipped, from when DNS listed several. Its results are then recorded,
-/// so that it can come up again.
+/// requests. It may already be skipped, from when DNS listed several. Its results are then
+/// recorded, so that it can come up again.
 pub(super) fn record_reachability(
     endpoint: &Endpoint,
     result: &Result<Connection, ConnectError>,
