@@ -13,15 +13,16 @@ const LAYERS: &[(&str, &str)] = &[
     ("idempotency", ""),
     ("sys", ""),
     ("host_port", ""),
+    ("plural", ""),
     ("file_error", ""),
     ("runtime", "sys"),
     ("failpoint", "idempotency"),
     ("tls", "idempotency file_error"),
-    ("http_client", "tls"),
+    ("http_client", "host_port tls"),
     ("routes", "idempotency"),
     ("data_loss", "idempotency"),
     ("fault", "runtime"),
-    ("report", "idempotency fault"),
+    ("report", "idempotency plural fault"),
     ("telemetry", "idempotency file_error tls http_client"),
     ("jwt", "idempotency file_error tls http_client telemetry"),
     (
@@ -34,7 +35,7 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "proxy",
-        "idempotency runtime fault failpoint tls routes report telemetry jwt store upstream",
+        "idempotency plural runtime fault failpoint tls routes report telemetry jwt store upstream",
     ),
     (
         "server",
@@ -52,12 +53,12 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "app",
-        "idempotency sys runtime failpoint tls routes report telemetry jwt store upstream proxy \
-         server admin config",
+        "idempotency sys host_port runtime failpoint tls routes report telemetry jwt store \
+         upstream proxy server admin config",
     ),
     (
         "cli",
-        "idempotency failpoint tls http_client routes report jwt admin config app",
+        "idempotency plural failpoint tls http_client routes report jwt admin config app",
     ),
 ];
 
