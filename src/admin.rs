@@ -15,7 +15,6 @@ mod extract;
 mod openapi;
 mod operator;
 pub(crate) mod printable;
-mod problems;
 mod readiness;
 mod records;
 mod server;
@@ -364,8 +363,11 @@ async fn overview(
 
 async fn report(State(admin): State<Arc<Admin>>) -> Json<Report> {
     let reasons = admin.readiness_check.reasons(StoreCheck::Include).await;
-    let checks = problems::check(&admin.store, &admin.unknown, &reasons).await;
-    Json((admin.report)(checks))
+    Json((admin.report)(Checks {
+        failed: reasons.into_iter().filter_map(NotReady::check).collect(),
+        unknown: admin.unknown.get(),
+        unknown_records: admin.unknown.current_number(&admin.store).await,
+    }))
 }
 
 async fn not_found() -> ApiError {

@@ -40,6 +40,7 @@ use crate::{
 };
 pub(crate) use crate::{
     proxy::{ListenAddress, rejection_status, simulated},
+    report::Report,
     runtime::workers,
     store::{checks::id_settings::ChangePermission, migrate},
 };
@@ -260,7 +261,8 @@ impl App {
         let server = Server::new(Arc::clone(&proxy));
 
         // Build the admin API and the sources of its metrics.
-        let report = Box::new(move |checks| proxy.report(checks));
+        scrape_metrics::register_report(&metrics, &proxy);
+        let report = Box::new(move |checks| Report::new(&proxy, checks));
         let unknown = unresolved::spawn_watcher(
             Arc::clone(&store),
             settings.store.timeout,

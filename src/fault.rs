@@ -1,22 +1,10 @@
-//! Why a request has failed, and whose fault that is. No decision about a request reads this.
+//! Why a request has failed. No decision about a request reads this.
 
 use http::StatusCode;
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
 
 use crate::runtime::descriptors;
 
-/// The parties to a request, in the order in which it reaches them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "kebab-case")]
-pub(crate) enum Party {
-    Clients,
-    Oncegate,
-    Store,
-    Api,
-}
-
-/// A way in which a party fails. Failures that have the same next step share a variant.
+/// A way in which requests fail. Failures that have the same next step share a variant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
 #[strum(serialize_all = "kebab-case")]
 pub(crate) enum Fault {
@@ -62,42 +50,6 @@ pub(crate) enum Fault {
 }
 
 impl Fault {
-    /// A limit belongs to whoever fills it, and the configuration belongs to oncegate.
-    pub(crate) fn party(self) -> Party {
-        match self {
-            Self::KeyMissing
-            | Self::KeyReused
-            | Self::CallerUnknown
-            | Self::CallerChanged
-            | Self::InvalidRequest
-            | Self::RequestTooLarge
-            | Self::UploadStalled
-            | Self::TooManyNewKeys => Party::Clients,
-            Self::Unrouted
-            | Self::LookupMisconfigured(_)
-            | Self::WrongEncryptionKey
-            | Self::Loop
-            | Self::OutOfMemory
-            | Self::OutOfDescriptors
-            | Self::Interrupted => Party::Oncegate,
-            Self::StoreUnreachable
-            | Self::StoreSlow
-            | Self::StoreFilling
-            | Self::StoreFull
-            | Self::StoreSuspended
-            | Self::StoreError
-            | Self::Unrecorded => Party::Store,
-            Self::ApiUnreachable
-            | Self::ApiSlow
-            | Self::ResponseLost
-            | Self::StoredServerError(_)
-            | Self::ServerError(_)
-            | Self::LookupFailed(_)
-            | Self::LookupUnanswered
-            | Self::NoSigningKeys => Party::Api,
-        }
-    }
-
     /// Returns the fault of a lookup whose response neither identifies nor refuses the caller.
     pub(crate) fn of_lookup(status: StatusCode) -> Self {
         if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
@@ -127,7 +79,7 @@ impl Cause {
     pub(crate) const OUT_OF_DESCRIPTORS: Self =
         Fault::OutOfDescriptors.because(descriptors::EXHAUSTED);
 
-    /// Returns a cause that is no trouble, such as a route in shadow mode.
+    /// Returns a cause that needs no attention, such as a route in shadow mode.
     pub(crate) const fn no_fault(phrase: &'static str) -> Self {
         Self {
             fault: None,

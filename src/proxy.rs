@@ -6,13 +6,11 @@ pub(crate) mod access_log;
 pub(crate) mod body;
 mod error;
 mod limits;
-mod observe;
+pub(crate) mod observe;
 mod passthrough;
 pub(crate) mod protect;
 mod random;
-mod recent;
 pub(crate) mod reply;
-mod report;
 pub(crate) mod request;
 #[cfg(test)]
 mod samples;
@@ -23,7 +21,10 @@ pub(crate) mod simulated;
 use std::{
     collections::BTreeMap,
     path::PathBuf,
-    sync::{Arc, Once},
+    sync::{
+        Arc, Once,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
@@ -38,10 +39,10 @@ use oncegate_core::{
 use tokio_util::task::TaskTracker;
 
 pub use self::reply::IdempotencyStatus;
-pub(crate) use self::reply::problem::rejection_status;
+pub(crate) use self::reply::problem::{ProblemType, cause, rejection_status};
 use self::{
+    observe::{answer::Answer, tally::Counters},
     random::{random_bytes, random_pseudonym},
-    recent::RecentAnswers,
     request::{InboundHead, request_head},
 };
 use crate::{
@@ -152,13 +153,15 @@ pub struct ConfigSnapshot {
     /// Indexed like `route_metrics`. [`Proxy`] replaces them with those that outlast reloads.
     observations: Vec<Arc<observe::RouteObservations>>,
     /// Indexed like `route_metrics`. A reload keeps those of the routes that keep their name.
-    recent_answers: Vec<Arc<RecentAnswers>>,
+    recent_answers: Vec<Arc<Counters<Answer>>>,
+    /// Whether each route has matched a request. A reload resets this if it changes what matches.
+    matched: Vec<AtomicBool>,
     /// The callers that the upstream has identified for the scope `forward-auth`. A reload discards
     /// them, because the upstream may have changed.
     identities: protect::forward_auth::IdentityCache,
     /// Limits the warning about forwarding headers from an untrusted peer to once per snapshot.
     untrusted_peer_warning: Once,
-    loaded_at: WallMillis,
+    pub(crate) loaded_at: WallMillis,
 }
 
 impl ConfigSnapshot {
@@ -185,6 +188,7 @@ impl ConfigSnapshot {
             .collect();
 
         Self {
+            matched: routes.all().map(|_| AtomicBool::new(false)).collect(),
             lookup_services,
             settings,
             routes,
@@ -218,24 +222,39 @@ impl ConfigSnapshot {
     }
 
     /// Returns the metrics for `route`, which must belong to this snapshot.
-    fn route_metrics(&self, route: &Route) -> &Arc<RouteMetrics> {
+    pub(crate) fn route_metrics(&self, route: &Route) -> &Arc<RouteMetrics> {
         &self.route_metrics[route.index]
     }
 
     /// Returns the observations for `route`, which must belong to this snapshot.
-    fn observations(&self, route: &Route) -> &observe::RouteObservations {
+    pub(crate) fn observations(&self, route: &Route) -> &observe::RouteObservations {
         &self.observations[route.index]
     }
 
     /// Returns the recent answers of `route`, which must belong to this snapshot.
-    fn recent_answers(&self, route: &Route) -> &Arc<RecentAnswers> {
+    pub(crate) fn recent_answers(&self, route: &Route) -> &Arc<Counters<Answer>> {
         &self.recent_answers[route.index]
     }
 
-    fn keep_recent_answers(&mut self, previous: &Self) {
+    pub(crate) fn has_matched(&self, route: &Route) -> bool {
+        self.matched[route.index].load(Relaxed)
+    }
+
+    fn set_matched(&self, route: &Route) {
+        // Reading first keeps the workers from writing to shared memory for every request.
+        if !self.has_matched(route) {
+            self.matched[route.index].store(true, Relaxed);
+        }
+    }
+
+    fn keep_traffic(&mut self, previous: &Self) {
         for route in self.routes.all() {
             if let Some(old) = previous.routes.all().find(|old| old.name == route.name) {
                 self.recent_answers[route.index] = Arc::clone(previous.recent_answers(old));
+
+                let is_same =
+                    old.matcher == route.matcher && old.policy.methods == route.policy.methods;
+                self.matched[route.index] = AtomicBool::new(is_same && previous.has_matched(old));
             }
         }
     }
@@ -248,7 +267,7 @@ const ROUTING_MEMORY_DIVISOR: u64 = 4;
 /// The state shared by all requests of one oncegate instance.
 pub struct Proxy {
     pub(crate) config: ArcSwap<ConfigSnapshot>,
-    store: Arc<Store>,
+    pub(crate) store: Arc<Store>,
     /// The optional HMAC key for record IDs, fingerprints and caller tags.
     hash_key: HashKey,
     parts_key: PartsKey,
@@ -256,11 +275,11 @@ pub struct Proxy {
     pub(crate) metrics: Arc<Metrics>,
     /// Metrics for requests that end before routing.
     unrouted_metrics: Arc<RouteMetrics>,
-    in_flight: Arc<protect::inflight::InFlightTable>,
+    pub(crate) in_flight: Arc<protect::inflight::InFlightTable>,
     probes: protect::probe::ProbeTable,
-    verifications: protect::probe::verification::Verifications,
-    release_verifications: protect::probe::release_verification::ReleaseVerifications,
-    observations: observe::Observations,
+    pub(crate) verifications: protect::probe::verification::Verifications,
+    pub(crate) release_verifications: protect::probe::release_verification::ReleaseVerifications,
+    pub(crate) observations: observe::Observations,
     /// Counts each route's running executions, for `max_executions`.
     execution_limiter: Arc<limits::RouteLimiter>,
     /// Counts each route's waiting concurrent retries.
@@ -334,7 +353,7 @@ impl Proxy {
     /// Replaces the configuration for new requests. Running requests are unaffected.
     pub(crate) fn reload(&self, mut config: ConfigSnapshot) {
         config.observations = self.observations.of_routes(&config.routes);
-        config.keep_recent_answers(&self.config.load());
+        config.keep_traffic(&self.config.load());
 
         let body_memory = config.settings.body_memory;
         self.memory.resize(body_memory);
@@ -411,24 +430,6 @@ impl Proxy {
                 f64::from(is_jwks_failing),
             ),
         ];
-
-        let now = timestamp::now();
-        for route in config.routes.all() {
-            let answers = config.recent_answers(route);
-            let of_route = [
-                Sample::gauge(
-                    "oncegate_requests_failing",
-                    "1 if the route has the report's problem requests-failing, otherwise 0",
-                    f64::from(answers.failing(now).is_some()),
-                ),
-                Sample::counter(
-                    "oncegate_failed_requests",
-                    "Requests that got a 5xx from oncegate, as counted for requests-failing",
-                    answers.total_failures() as f64,
-                ),
-            ];
-            samples.extend(of_route.map(|sample| sample.with_label("route", &route.name.0)));
-        }
 
         samples.extend(config.tracer.samples());
         samples.extend(self.observations.shadow_samples());

@@ -16,18 +16,18 @@ groups:
           description: "Retries have been refused in every 5 minutes for 15 minutes. Run `oncegate keys list --state unknown` and follow docs/guides/unknown-outcomes.md."
           runbook: docs/troubleshooting.md#outcome-unknown
 
-      # The gauge covers five minutes, so one burst keeps it at 1 for that long. It must have been 1 for six.
+      # The gauge covers up to six minutes, so one burst keeps it at 1 for that long. It must have been 1 for seven.
       # With `for`, every pause of two minutes between a quiet route's requests would start that wait again.
       - alert: OncegateRequestsFailing
         expr: >-
-          min_over_time(oncegate_requests_failing[6m]) == 1
-          and oncegate_requests_failing offset 6m == 1
+          min_over_time(oncegate_requests_failing[7m]) == 1
+          and oncegate_requests_failing offset 7m == 1
           and increase(oncegate_failed_requests_total[2m]) > 0
         labels:
           severity: page
         annotations:
-          summary: "Requests on route {{ $labels.route }} get a 5xx from {{ $labels.instance }}"
-          description: "oncegate itself is failing requests that have a key. Run `oncegate report` on this instance, which starts with what they got, and why."
+          summary: "Requests on route {{ $labels.route }} are failing on {{ $labels.instance }}"
+          description: "Many requests with a key get a 5xx, from oncegate or from the API. Run `oncegate report` on this instance, which names the party and the cause."
           runbook: docs/troubleshooting.md#requests-are-failing
 
       # Other programs export process_start_time_seconds too. The second range also matches an instance that is down.

@@ -59,18 +59,18 @@ tests:
   - interval: 1m
     input_series:
       - series: 'oncegate_requests_failing{job="oncegate",instance="proxy-1",route="pay"}'
-        values: '0 1+0x13 0+0x5'
+        values: '0 1+0x14 0+0x4'
       - series: 'oncegate_requests_failing{job="oncegate",instance="proxy-1",route="refund"}'
-        values: '0 1+0x5 0 1+0x5 0+0x6'
+        values: '0 1+0x6 0 1+0x6 0+0x4'
       - series: 'oncegate_failed_requests_total{job="oncegate",instance="proxy-1",route="pay"}'
         values: '0+10x10 100+0x9'
       - series: 'oncegate_failed_requests_total{job="oncegate",instance="proxy-1",route="refund"}'
-        values: '0 5 10+0x5 15 20+0x11'
+        values: '0 5 10+0x6 15 20+0x10'
     alert_rule_test:
-      - eval_time: 6m
+      - eval_time: 7m
         alertname: OncegateRequestsFailing
         exp_alerts: []
-      - eval_time: 7m
+      - eval_time: 8m
         alertname: OncegateRequestsFailing
         exp_alerts: &requests_failing
           - exp_labels:
@@ -79,8 +79,8 @@ tests:
               route: pay
               severity: page
             exp_annotations:
-              summary: "Requests on route pay get a 5xx from proxy-1"
-              description: "oncegate itself is failing requests that have a key. Run `oncegate report` on this instance, which starts with what they got, and why."
+              summary: "Requests on route pay are failing on proxy-1"
+              description: "Many requests with a key get a 5xx, from oncegate or from the API. Run `oncegate report` on this instance, which names the party and the cause."
               runbook: docs/troubleshooting.md#requests-are-failing
       - eval_time: 10m
         alertname: OncegateRequestsFailing
@@ -89,18 +89,18 @@ tests:
         alertname: OncegateRequestsFailing
         exp_alerts: []
 
-  # An outage in minutes 1 to 3 keeps the gauge at 1 until minute 8.
+  # An outage in minutes 1 to 3 keeps the gauge at 1 until minute 9.
   - interval: 1m
     input_series:
       - series: 'oncegate_requests_failing{job="oncegate",instance="proxy-1",route="pay"}'
-        values: '0 1+0x7 0'
+        values: '0 1+0x8 0'
       - series: 'oncegate_failed_requests_total{job="oncegate",instance="proxy-1",route="pay"}'
-        values: '0+10x3 30+0x5'
+        values: '0+10x3 30+0x6'
     alert_rule_test:
-      - eval_time: 7m
+      - eval_time: 8m
         alertname: OncegateRequestsFailing
         exp_alerts: []
-      - eval_time: 8m
+      - eval_time: 9m
         alertname: OncegateRequestsFailing
         exp_alerts: []
 

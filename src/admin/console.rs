@@ -57,9 +57,9 @@ const FILES: &[StaticFile] = &[
         content: include_str!("console/overview.js"),
     },
     StaticFile {
-        path: "/ui/parties.js",
+        path: "/ui/findings.js",
         media_type: JAVASCRIPT,
-        content: include_str!("console/parties.js"),
+        content: include_str!("console/findings.js"),
     },
     StaticFile {
         path: "/ui/recent.js",

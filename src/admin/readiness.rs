@@ -21,7 +21,9 @@ use tokio::{
 
 use super::error::ApiError;
 use crate::{
+    fault::Fault,
     jwt::{self, Verifier},
+    report::FailedCheck,
     runtime::{
         descriptors,
         shutdown::{Phase, Shutdown},
@@ -70,6 +72,18 @@ impl NotReady {
             Self::Suspended(reason) => reason.description(),
             Self::NoSigningKeys => jwt::NO_KEYS,
         }
+    }
+
+    pub(super) fn check(self) -> Option<FailedCheck> {
+        Some(match self {
+            Self::Draining => return None,
+            Self::StoreUnreachable => FailedCheck::Readiness(Fault::StoreUnreachable),
+            Self::NoDescriptorForStore => FailedCheck::Readiness(Fault::OutOfDescriptors),
+            Self::StoreRefused => FailedCheck::Readiness(Fault::StoreError),
+            Self::StoreNoResponse => FailedCheck::Readiness(Fault::StoreSlow),
+            Self::Suspended(reason) => FailedCheck::Suspended(reason),
+            Self::NoSigningKeys => FailedCheck::Readiness(Fault::NoSigningKeys),
+        })
     }
 }
 

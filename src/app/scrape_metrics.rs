@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use crate::{
+    proxy::Proxy,
+    report,
     server::Server,
     store::{Store, checks::suspension::SuspendReason},
     telemetry::metrics::{Metrics, Sample},
@@ -55,6 +57,14 @@ pub(super) fn register_store_id(metrics: &Metrics, store: &Arc<Store>, backend: 
             .with_label("backend", backend)
             .with_label("id", &id);
         vec![sample]
+    });
+}
+
+pub(super) fn register_report(metrics: &Metrics, proxy: &Arc<Proxy>) {
+    let proxy = Arc::downgrade(proxy);
+    metrics.register_sampler(move || match proxy.upgrade() {
+        Some(proxy) => report::samples(&proxy),
+        None => Vec::new(),
     });
 }
 

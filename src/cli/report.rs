@@ -15,24 +15,24 @@ use super::{
 };
 use crate::{
     plural::pluralize,
-    report::{AnswerRow, Count, Line, Repeats, Report, RouteReport, Severity, Summary, Trouble},
+    report::document::{AnswerRow, Count, FindingReport, Repeats, Report, RouteReport, Severity},
 };
 
-/// Show what clients are getting, an instance's problems, and the counts of each route
+/// Show what clients are getting, what is wrong, and the counts of each route
 ///
-/// Starts with what requests with a key got in the last 15 minutes, and with the trouble of each
-/// party: the clients, oncegate, the store and the API. The counts of each route cover one instance
-/// since its startup.
+/// Starts with what requests with a key got in the last 15 minutes, and with the findings about
+/// the clients, oncegate, the store and the API. The counts of each route cover one instance since
+/// its startup.
 ///
-/// The kinds of problems and notes are experimental, and may change in a minor release.
+/// The kinds of findings are experimental, and may change in a minor release.
 ///
-/// A report without problems does not show that retries are safe. Test that with `oncegate drill`.
+/// A report without findings does not show that retries are safe. Test that with `oncegate drill`.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     #[command(flatten)]
     connection: AdminArgs,
 
-    /// Exit with 1 if the instance or a route has a problem
+    /// Exit with 1 if a finding is an error, or a route's requests have recently been failing
     #[arg(long)]
     check: bool,
 
@@ -49,9 +49,8 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
         Format::Json => output::print_json(&json!(report)),
     };
 
-    let of_routes = report.routes.iter().flat_map(|route| &route.problems);
-    let problems = report.problems.iter().chain(of_routes);
-    let kinds: BTreeSet<&str> = problems.map(|problem| problem.kind.into()).collect();
+    let failed = report.findings.iter().filter(|finding| finding.fails_check);
+    let kinds: BTreeSet<_> = failed.map(|finding| finding.kind.as_str()).collect();
     if args.check && !kinds.is_empty() {
         let count = pluralize(kinds.len(), "problem");
         let kinds = Vec::from_iter(kinds).join(", ");
@@ -61,16 +60,17 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
 }
 
 fn render(report: &Report) -> String {
-    let mut text = summary_text(&report.summary);
+    let mut text = summary_text(report);
 
     text += &format!("\nSince the start at {}", report.since);
     if let Some(id) = &report.store_id {
         text += &format!(" (store ID {})", id.escape_debug());
     }
 
-    let mut details: String = report.summary.notes.iter().map(line_text).collect();
+    let mut details = findings_text(report, Place::Instance);
     for route in report.routes.iter().filter(|route| route.listed) {
         details += &route_text(route);
+        details += &findings_text(report, Place::Route(&route.name));
     }
 
     if details.is_empty() {
@@ -96,70 +96,80 @@ fn unmatched_text(counts: &BTreeMap<String, u64>) -> String {
     text
 }
 
-fn summary_text(summary: &Summary) -> String {
-    let answers = &summary.answers;
-    let troubles = summary.troubles.iter().map(trouble_text);
-    let present: String = troubles
-        .chain(summary.present.iter().map(line_text))
-        .collect();
+fn summary_text(report: &Report) -> String {
+    let answers = &report.summary.answers;
+    let urgent = findings_text(report, Place::Top);
 
     let mut rest = repeats_text(&answers.repeats);
     rest += &rows_text("Other answers", &answers.others);
     rest += &rows_text("Not protected", &answers.unprotected);
-    for prediction in &summary.predictions {
+    for prediction in &report.summary.predictions {
         let route = prediction.route.escape_debug();
         rest += &format!("Enforcing {route} {}\n", prediction.text);
     }
+    rest += &findings_text(report, Place::BelowAnswers);
 
-    let has_both = !present.is_empty() && !rest.is_empty();
+    let has_both = !urgent.is_empty() && !rest.is_empty();
     let separator = if has_both { "\n" } else { "" };
     format!(
-        "{}: {}.\n{present}{separator}{rest}",
+        "{}: {}.\n{urgent}{separator}{rest}",
         answers.period, answers.headline
     )
 }
 
-fn trouble_text(trouble: &Trouble) -> String {
-    let mark = match trouble.severity {
-        Severity::Note => '-',
-        Severity::Warning => '!',
-        Severity::Problem => '✗',
-    };
-
-    let mut text = format!("  {mark} {}: {}", trouble.party_name, trouble.title);
-    if !trouble.details.is_empty() {
-        text += &format!(" ({})", trouble.details.join("; "));
-    }
-    format!("{text}\n    {}\n", trouble.remedy)
+/// Where a finding is printed.
+#[derive(Clone, Copy, PartialEq)]
+enum Place<'a> {
+    Top,
+    BelowAnswers,
+    Instance,
+    Route(&'a str),
 }
 
-fn line_text(line: &Line) -> String {
-    let label = match line.severity {
-        Severity::Note => "note",
-        Severity::Warning => "warning",
-        Severity::Problem => "problem",
-    };
+fn findings_text(report: &Report, place: Place<'_>) -> String {
+    let findings = report.findings.iter().filter(|finding| {
+        match (finding.severity, finding.party, finding.routes.first()) {
+            (Severity::Error | Severity::Warning, ..) => place == Place::Top,
+            (Severity::Note, Some(_), _) => place == Place::BelowAnswers,
+            (Severity::Note, None, None) => place == Place::Instance,
+            (Severity::Note, None, Some(route)) => place == Place::Route(route),
+        }
+    });
+    findings.map(|one| finding_text(report, one)).collect()
+}
 
-    let mut text = match &line.route {
-        Some(route) => format!(
-            "  {} has a {label}: {}\n",
-            route.escape_debug(),
-            line.message
-        ),
-        None => format!("  {label}: {}\n", line.message),
+fn finding_text(report: &Report, finding: &FindingReport) -> String {
+    let (mark, label) = match finding.severity {
+        Severity::Note => ('-', "note"),
+        Severity::Warning => ('!', "warning"),
+        Severity::Error => ('✗', "error"),
     };
-    if let Some(remedy) = &line.remedy {
-        text += &format!("    {remedy}\n");
+    let mut parties = report.summary.parties.iter();
+    let party = parties.find(|state| Some(state.party) == finding.party);
+
+    let mut text = match (party, finding.routes.first()) {
+        (Some(party), _) => format!("  {mark} {}: ", party.name),
+        (None, Some(route)) if finding.severity > Severity::Note => {
+            format!("  {label} on {}: ", route.escape_debug())
+        }
+        (None, _) => format!("  {label}: "),
+    };
+    text += &finding.title;
+    if !finding.details.is_empty() {
+        text += &format!(" ({})", finding.details.join("; "));
     }
-    text
+    if let Some(remedy) = &finding.remedy {
+        text += &format!("\n    {remedy}");
+    }
+    text + "\n"
 }
 
 fn repeats_text(Repeats { count, parts }: &Repeats) -> String {
     let parts = parts.join(", ");
     match count {
         0 => String::new(),
-        1 => format!("1 repeated request was kept from the API: {parts}.\n"),
-        _ => format!("{count} repeated requests were kept from the API: {parts}.\n"),
+        1 => format!("1 repeated request was not executed again: {parts}.\n"),
+        _ => format!("{count} repeated requests were not executed again: {parts}.\n"),
     }
 }
 
@@ -185,12 +195,9 @@ fn rows_text(title: &str, rows: &[AnswerRow]) -> String {
     text
 }
 
-fn route_text(
-    RouteReport {
-        name, mode, card, ..
-    }: &RouteReport,
-) -> String {
-    let mut text = format!("{} ({})", name.escape_debug(), mode.as_str());
+fn route_text(route: &RouteReport) -> String {
+    let card = &route.card;
+    let mut text = format!("{} ({})", route.name.escape_debug(), route.mode.as_str());
 
     let counts: Vec<_> = card
         .counts
@@ -205,7 +212,6 @@ fn route_text(
     text += &predictions_text(&card.predictions);
     text += &duplicates_text(&card.duplicates);
     text.extend(card.facts.iter().map(|fact| format!("  {fact}\n")));
-    text.extend(card.notes.iter().map(line_text));
     text
 }
 

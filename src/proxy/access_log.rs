@@ -20,7 +20,10 @@ use tokio::time::Instant;
 pub(super) use self::call_log::CallLog;
 use super::{
     ConfigSnapshot, Proxy,
-    recent::{self, Answer, RecentAnswers},
+    observe::{
+        answer::{self, Answer},
+        tally::Counters,
+    },
     reply::{
         IdempotencyStatus,
         problem::{Problem, ProblemType, cause},
@@ -92,7 +95,7 @@ pub(crate) struct AccessLog {
     route: Option<Arc<Route>>,
     route_metrics: Arc<RouteMetrics>,
     /// Where the answer is counted, or `None` if the request has no key.
-    recent_answers: Option<Arc<RecentAnswers>>,
+    recent_answers: Option<Arc<Counters<Answer>>>,
     /// Whether the request is unprotected because `request-hash` has found no caller.
     has_no_caller: bool,
     pub(super) record_id: Option<RecordId>,
@@ -189,7 +192,7 @@ impl AccessLog {
         headers: &HeaderMap,
         admission: &Admission,
     ) {
-        let is_counted = recent::is_counted(admission, &config.settings, headers);
+        let is_counted = answer::is_counted(admission, &config.settings, headers);
         self.recent_answers = is_counted.then(|| Arc::clone(config.recent_answers(route)));
     }
 
@@ -349,7 +352,8 @@ impl AccessLog {
             problem: self.problem,
             cause: self.cause,
             client_closed: self.client_closed,
-            repeat: recent::is_repeat(self.outcome),
+            repeat: answer::is_repeat(self.outcome),
+            has_no_caller: self.has_no_caller,
         }
     }
 
@@ -404,11 +408,7 @@ impl Drop for AccessLog {
 
         let answer = self.answer();
         if let Some(recent_answers) = &self.recent_answers {
-            if self.has_no_caller {
-                recent_answers.add_without_caller(answer, timestamp::now());
-            } else {
-                recent_answers.add(answer, timestamp::now());
-            }
+            recent_answers.add(answer, timestamp::now());
         }
 
         self.write(&answer, total);

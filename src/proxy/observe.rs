@@ -1,12 +1,14 @@
-//! Collects what traffic shows, for the report.
+//! Counts what traffic shows. The module `report` decides what the counts mean.
 //!
 //! Nothing here returns a value that a request acts on, and an execution is handed over only after
 //! the store's write. An observation therefore cannot change an outcome.
 
+pub(crate) mod answer;
 mod duplicates;
-mod route;
+pub(crate) mod route;
 mod running;
-mod shadow;
+pub(crate) mod shadow;
+pub(crate) mod tally;
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -30,7 +32,6 @@ use self::{
 use super::{ConfigSnapshot, request::RequestContext};
 use crate::{
     fault::Cause,
-    report::{Checks, INCIDENT_PERIOD, Kind, Notice, requests},
     telemetry::{
         metrics::{RouteEvent, Sample},
         timestamp,
@@ -39,15 +40,13 @@ use crate::{
 
 /// What this instance has observed since its startup.
 #[derive(Default)]
-pub(super) struct Observations {
+pub(crate) struct Observations {
     /// Like a route's metrics, these outlast reloads. Requests find them in their snapshot.
     routes: Mutex<HashMap<(RouteName, Mode), Arc<RouteObservations>>>,
     executions: RecentExecutions,
-    pub(super) calls: RunningCalls,
+    pub(crate) calls: RunningCalls,
     unmatched: Mutex<UnmatchedPaths>,
-    bypassed: Mutex<RecentCount<{ INCIDENT_PERIOD.as_secs() / 60 }>>,
-    stored_server_errors: Mutex<RecentCount<60>>,
-    replayed_server_errors: Mutex<RecentCount<60>>,
+    bypassed: Mutex<DayCount>,
 }
 
 /// What [`Observations::record_execution`] needs to know about a request.
@@ -78,6 +77,7 @@ impl Observations {
         has_key: bool,
     ) {
         let request = &context.inbound.parts;
+        context.config.set_matched(route);
 
         // Paths may contain secrets, so listing them requires `log.path`.
         if context.config.settings.log_path && route.is_fallback() {
@@ -124,7 +124,7 @@ impl Observations {
         request: &ObservedRequest,
         effect: Effect,
     ) {
-        // Anyone can send requests that fail, so they must not displace or cause any notice.
+        // Anyone can send requests that fail, so they must not displace or cause any finding.
         if effect == Effect::Failed {
             return;
         }
@@ -150,49 +150,12 @@ impl Observations {
         self.bypassed.lock().add(timestamp::now());
     }
 
-    /// Counts an execution whose 5xx response is stored.
-    pub(super) fn record_stored_server_error(&self) {
-        self.stored_server_errors.lock().add(timestamp::now());
+    pub(crate) fn bypassed_in_last_day(&self, now: WallMillis) -> u64 {
+        self.bypassed.lock().total(now)
     }
 
-    /// Counts a replay of a stored 5xx response.
-    pub(super) fn record_replayed_server_error(&self) {
-        self.replayed_server_errors.lock().add(timestamp::now());
-    }
-
-    pub(super) fn busiest_unmatched(&self) -> BTreeMap<String, u64> {
+    pub(crate) fn busiest_unmatched(&self) -> BTreeMap<String, u64> {
         self.unmatched.lock().busiest()
-    }
-
-    /// Adds the problems and notes that are not about one route.
-    pub(super) fn add_to(&self, checks: &mut Checks, now: WallMillis) {
-        let bypassed = self.bypassed.lock().total(now);
-        if bypassed > 0 {
-            let message = format!(
-                "{} bypassed the store in the last 24 hours",
-                requests(bypassed)
-            );
-            let remedy = "those left no record, so check the API for duplicates";
-            checks
-                .problems
-                .push(Notice::new(Kind::Bypassed, message).remedy(remedy));
-        }
-
-        let stored = self.stored_server_errors.lock().total(now);
-        let replays = self.replayed_server_errors.lock().total(now);
-        if stored > 0 || replays > 0 {
-            let message = format!(
-                "in the last hour, {} got a server error that was stored, and {} got a replay of \
-                 one",
-                requests(stored),
-                requests(replays)
-            );
-            let remedy = "list the errors with `oncegate keys list --state completed --status \
-                 5xx`, and clear them (docs/guides/server-errors.md)";
-            checks
-                .notes
-                .push(Notice::new(Kind::ServerErrors, message).remedy(remedy));
-        }
     }
 
     /// Returns the metrics of every route that has been in shadow mode.
@@ -255,22 +218,24 @@ fn record_passthrough(
     }
 }
 
-/// Counts the events of the last `MINUTES` minutes.
+/// Counts the events of the last 24 hours.
 #[derive(Default)]
-struct RecentCount<const MINUTES: u64> {
+struct DayCount {
     by_minute: BTreeMap<u64, u64>,
 }
 
-impl<const MINUTES: u64> RecentCount<MINUTES> {
+impl DayCount {
+    const MINUTES: u64 = 24 * 60;
+
     fn add(&mut self, now: WallMillis) {
         *self.by_minute.entry(now.0 / 60_000).or_default() += 1;
-        if self.by_minute.len() as u64 > MINUTES + 1 {
+        if self.by_minute.len() as u64 > Self::MINUTES + 1 {
             self.by_minute.pop_first();
         }
     }
 
     fn total(&self, now: WallMillis) -> u64 {
-        let first = (now.0 / 60_000).saturating_sub(MINUTES);
+        let first = (now.0 / 60_000).saturating_sub(Self::MINUTES);
         self.by_minute.range(first..).map(|(_, count)| count).sum()
     }
 }
@@ -280,9 +245,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn recent_count_covers_one_day_in_bounded_memory() {
+    fn count_covers_one_day_in_bounded_memory() {
         let minute = |number: u64| WallMillis(number * 60_000);
-        let mut count = RecentCount::<1440>::default();
+        let mut count = DayCount::default();
         for number in 0..=2000 {
             count.add(minute(number));
             count.add(minute(number));

@@ -19,5 +19,6 @@ pub(crate) use self::{
     availability::Availability,
     monitor::Monitor,
     outage::{Trial, TrialResult},
+    request::CheckResult,
     wait::WaitState,
 };

@@ -2,16 +2,14 @@
 
 import { request, storeRole } from "./api.js";
 import { byId, capitalized, element, relativeTime, routeLabel, sentence, svgElement, withCode } from "./dom.js";
-import { mark, partyBox, troubleNotice } from "./parties.js";
+import { notice, partyBox } from "./findings.js";
 import { recentAnswers } from "./recent.js";
 import { update } from "./update.js";
 
 export const POLL_SECONDS = 5;
 
-/** The text of the link to each `view` of the records. */
-const VIEWS = { unknown: "Review the requests that may have run", errors: "Review the server errors" };
-
 const show = (id, nodes) => update(byId(id), nodes);
+const isRouteNote = ({ severity, party, routes }) => severity === "note" && !party && routes.length > 0;
 
 export async function refreshOverview() {
   let failure = "";
@@ -22,21 +20,28 @@ export async function refreshOverview() {
     showSummary(report);
     showUnknownCount(report.unknown_records);
     showInstance(overview);
-    showRoutes(report.routes, overview.configuration.routes);
+    showRoutes(report, overview.configuration.routes);
   } catch (error) {
     failure = `${error.message} The figures below are out of date.`;
-    for (const id of ["parties", "present", "recent", "notes"]) show(id, []);
+    for (const id of ["parties", "urgent", "recent", "notes"]) show(id, []);
   }
 
   show("overview-error", failure ? [new Text(failure)] : []);
   byId("overview-page").classList.toggle("stale", Boolean(failure));
 }
 
-function showSummary({ summary, now }) {
-  show("parties", summary.parties.map(partyBox));
-  show("present", [...summary.troubles.map(troubleNotice), ...summary.present.map(notice)]);
+function showSummary({ findings, summary, now }) {
+  const urgent = findings.filter(({ severity }) => severity !== "note");
+  const notes = findings.filter((finding) => finding.severity === "note" && !isRouteNote(finding));
+  const boxes = summary.parties.map((party) => partyBox(party, urgent));
+
+  const names = new Map(summary.parties.map(({ party, name }) => [party, name]));
+  const namedNotice = (finding) => notice(finding, names.get(finding.party) ?? routeLabel(finding.routes[0]));
+
+  show("parties", boxes);
+  show("urgent", urgent.map(namedNotice));
   show("recent", recentAnswers(summary, Date.parse(now)));
-  show("notes", summary.notes.map(notice));
+  show("notes", notes.map(namedNotice));
 }
 
 function showUnknownCount(count) {
@@ -52,16 +57,18 @@ function showInstance({ version, since, configuration: { store } }) {
   show("since", [new Text("since this instance started "), relativeTime(since)]);
 }
 
-function showRoutes(routes, configured) {
+function showRoutes({ routes, findings }, configured) {
+  const rulesOf = (route) => configured.filter(({ name }) => name === route.name);
+
   // A reload between the two requests can leave a route in only one of the lists.
   const cards = routes
     .filter((route) => route.listed)
-    .flatMap((route) => configured.filter(({ name }) => name === route.name).map((rule) => routeCard(route, rule)));
+    .flatMap((route) => rulesOf(route).map((rule) => routeCard(route, rule, findings)));
   show("routes", cards);
   byId("routes-title").hidden = !cards.length;
 }
 
-function routeCard({ name, mode, card }, { methods, host, path }) {
+function routeCard({ name, mode, card }, { methods, host, path }, findings) {
   // A `[defaults]` that is off has no rule to show, and its methods may all belong to a catch-all route.
   const rule = path || mode !== "off" ? `${methods.join(", ")} ${host ?? ""}${path ?? ""}` : "";
   const duplicates = card.duplicates.map((row) => ({ ...row, label: `reached the API again: ${row.label}` }));
@@ -73,21 +80,8 @@ function routeCard({ name, mode, card }, { methods, host, path }) {
     element("code", { class: "muted" }, rule),
     ...countsChart([...card.predictions, ...duplicates, ...card.counts]),
     ...card.facts.map((fact) => element("p", {}, ...sentence(fact))),
-    ...card.notes.map(notice),
+    ...findings.filter((finding) => isRouteNote(finding) && finding.routes[0] === name).map((note) => notice(note)),
   );
-}
-
-function notice({ severity, route, message, remedy, view }) {
-  const title = route ? withCode(`${routeLabel(route)}: ${message}.`) : sentence(message);
-  const node = element(
-    "div",
-    { class: `notice finding ${severity}`, "data-key": remedy },
-    element("p", {}, mark(severity), ...title),
-  );
-
-  if (view) node.append(element("a", { href: `#${view}` }, VIEWS[view]));
-  else if (remedy) node.append(element("p", { class: "muted" }, ...sentence(remedy)));
-  return node;
 }
 
 /** Draws one horizontal bar per row. Returns no nodes if there are none. */

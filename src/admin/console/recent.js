@@ -8,8 +8,8 @@ const BAR_WIDTH_RATIO = 0.8;
 
 /** The legend of each class of answers, which is also the CSS class of its color. */
 const LEGEND = {
-  executed: "2xx or form redirect",
-  repeat: "Repeat kept from the API",
+  executed: "2xx or redirect to the next page",
+  repeat: "Repeat, not executed again",
   unprotected: "Not protected",
   other: "Refused or other",
   unknown: "Unknown outcome",
@@ -36,7 +36,7 @@ function repeats({ count, parts }) {
     "div",
     { id: "repeats", class: "repeat" },
     element("strong", {}, count.toLocaleString()),
-    element("h3", {}, `repeated ${count === 1 ? "request" : "requests"} kept from the API`),
+    element("h3", {}, `repeated ${count === 1 ? "request" : "requests"} not executed again`),
     ...parts.map((part) => element("p", { class: "muted" }, part)),
   );
 }

@@ -19,9 +19,11 @@ use oncegate_core::{
     routes::{Route, RouteTable},
 };
 
-use crate::store::{Store, checks::usage::FILLING_RATIO};
+use crate::store::{
+    Store,
+    checks::usage::{FILLING_RATIO, NEARLY_FULL_RATIO},
+};
 
-const REJECT_LOW_PRIORITY_RATIO: f64 = 0.7;
 /// From this fraction, large responses to low-priority requests are stored as their status only.
 /// Rejecting new keys is not enough, because thousands of such requests may be running already.
 const OMIT_LOW_PRIORITY_RATIO: f64 = 0.75;
@@ -54,7 +56,7 @@ pub(in crate::proxy) fn rejects_new_keys(
     // During a suspension, the store refuses the claim itself. The request is then handled like any
     // other during that suspension, and not as an overload.
     let usage = store.usage();
-    usage.ratio >= REJECT_LOW_PRIORITY_RATIO && !usage.is_suspended
+    usage.ratio >= NEARLY_FULL_RATIO && !usage.is_suspended
 }
 
 /// Reduces the response in `disposition`, the outcome that is about to be stored, to its status if

@@ -479,7 +479,6 @@ impl Execution {
                 .is_some_and(|status| status.is_server_error())
         {
             self.metrics().record(RouteEvent::StoredServerError);
-            self.proxy.observations.record_stored_server_error();
         }
     }
 

@@ -103,7 +103,6 @@ pub(super) async fn replay(
 
     if response.status().is_server_error() {
         operation.metrics().record(RouteEvent::ReplayedServerError);
-        proxy.observations.record_replayed_server_error();
     }
 
     let outcome = if access.timings.waited.is_zero() {

@@ -14,6 +14,9 @@ pub(in crate::store) const MIN_ESTIMATED_BYTES: usize = 1 << 10;
 /// log and the report warn.
 pub(crate) const FILLING_RATIO: f64 = 0.6;
 
+/// From this fraction of the limit, the proxy refuses some new keys, and the report has an error.
+pub(crate) const NEARLY_FULL_RATIO: f64 = 0.7;
+
 /// A poll is due when the writes since the last one exceed the limit divided by this.
 const EARLY_POLL_DIVISOR: u64 = 100;
 

@@ -60,6 +60,10 @@ impl Availability {
         self.state.lock().outage.is_some()
     }
 
+    pub(crate) fn outage_duration(&self) -> Option<Duration> {
+        Some(self.state.lock().outage?.started.elapsed())
+    }
+
     /// Returns the time since the latest failed check of an outage.
     pub(crate) fn time_since_outage(&self) -> Option<Duration> {
         self.state.lock().last_all_down.map(|time| time.elapsed())

@@ -118,10 +118,18 @@ impl<A: App> Deployment<A> {
         }
     }
 
-    /// Asserts that `oncegate report --check` passes, if oncegate is deployed.
+    /// Asserts that only the injected faults of the API can fail `oncegate report --check`, and
+    /// that there is no suspected duplicate, if oncegate is deployed.
     fn expect_no_problem(&self) {
         if let Some(proxy) = &*self.faults.proxy.lock().unwrap() {
-            proxy.expect_no_problem();
+            let report = support::report::fetch(proxy);
+            for kind in support::report::failing_kinds(&report) {
+                assert!(
+                    ["server-error", "response-lost", "api-slow"].contains(&kind),
+                    "{report}"
+                );
+            }
+            assert!(!support::report::kinds(&report).contains(&"suspected-duplicates"));
         }
     }
 

@@ -26,8 +26,9 @@ const waitForText = (page, text) => page.getByText(text).filter({ visible: true 
 const listedReferences = (page) => page.locator("#rows .lead").allTextContents();
 const screenshot = (page, name) => page.screenshot({ path: `${screenshotDir}/${name}.png`, caret: "initial" });
 
-/** Returns the first line of each box that says what is wrong now. */
-const presentFacts = (page) => page.locator("#present .finding > :first-child").allTextContents();
+/** Returns the mark and the kind of each finding above the chart. */
+const urgentFindings = (page) =>
+  page.locator("#urgent .finding").evaluateAll((nodes) => nodes.map((node) => `${node.textContent[0]} ${node.dataset.key}`));
 
 /** Returns the name and the mark of each party. */
 const parties = (page) => page.locator(".party h2").allTextContents();
@@ -409,10 +410,10 @@ const scenarios = {
     await screenshot(page, "wrong-token");
     await signIn(page);
     await waitForText(page, "since it started: no request had a key.");
-    assert.deepEqual(await presentFacts(page), []);
+    assert.deepEqual(await urgentFindings(page), []);
     assert.deepEqual(await parties(page), ["Clients", "oncegate", "Redis", "API"]);
     await waitForText(page, "This route has had no request.");
-    assert.deepEqual(await page.locator("#routes h3").allTextContents(), ["create-payment enforce"]);
+    assert.deepEqual(await page.locator("#routes article > h3").allTextContents(), ["create-payment enforce"]);
     assert.equal(await page.locator(".total").count(), 0);
     await screenshot(page, "idle");
     assert.deepEqual(await page.context().storageState(), { cookies: [], origins: [] });
@@ -431,7 +432,7 @@ const scenarios = {
     await page.reload();
     await waitForText(page, "Redis: unreachable");
     assert.deepEqual(await parties(page), ["Clients", "oncegate", "Redis✕", "API"]);
-    assert.equal((await presentFacts(page)).length, 1);
+    assert.equal((await urgentFindings(page)).length, 1);
     await screenshot(page, "store-down");
 
     await button(page, "Sign out").click();
@@ -595,7 +596,7 @@ const scenarios = {
     const page = await open(browser);
     await signIn(page);
     await waitForText(page, "Unknown1Rejected with outcome-unknown1");
-    await page.locator("#present .finding", { hasText: "1 unknown outcome to resolve" }).locator("[href='#unknown']").waitFor();
+    await page.locator("#urgent .finding", { hasText: "1 unknown outcome to resolve" }).locator("[href='#unknown']").waitFor();
 
     // These requests ended before the page was opened.
     await waitForText(page, "since it started: 0 of 3 protected requests got a 2xx.");
@@ -605,7 +606,7 @@ const scenarios = {
     for (const key of [..."abcdefgh", ..."abc", "lost", "lost"]) await send("/pay", "a", key);
     await waitForText(page, "Executed8With a stored server error1Replayed3Unknown1");
     await waitForText(page, "Rejected with key-reused2Rejected with outcome-unknown1");
-    await waitForText(page, "4repeated requests kept from the API3 got a replay1 had no response to replay");
+    await waitForText(page, "4repeated requests not executed again3 got a replay1 had no response to replay");
     const colors = [
       await colorOf(page, "Executed", "executed"),
       await colorOf(page, "Replayed", "repeat"),
@@ -616,7 +617,7 @@ const scenarios = {
     assert.equal(new Set(colors).size, colors.length);
     assert.equal(await page.getByText("If the API does not answer").count(), 0);
     await waitForText(page, "Without a key1Requests without a key had the header x-idempotency-key");
-    const titles = await page.locator("#routes h3").allTextContents();
+    const titles = await page.locator("#routes article > h3").allTextContents();
     assert.deepEqual(titles, ["create-payment enforce", "create-refund shadow"]);
     await waitForText(page, / · Store: redis · 127\.0\.0\.1:\d+\/0 · namespace oncegate$/);
     assert.ok(!(await page.locator("body").textContent()).includes("_defaults"));
@@ -628,8 +629,8 @@ const scenarios = {
 
     await send("/refund", "a", "refund");
     await send("/refund", "a", "refund");
-    await page.locator("#present .problem", { hasText: "create-refund: 1 request repeated" }).waitFor();
-    await waitForText(page, /since it started: 11 of 16 protected requests got a 2xx, the last \d+ \w+ ago\.$/);
+    await page.locator("#urgent .error", { hasText: "create-refund: 1 request repeated" }).waitFor();
+    await waitForText(page, /since it started: 11 of 16 protected requests got a 2xx, most recently \d+ \w+ ago\.$/);
     await waitForText(page, "Enforcing create-refund would have refused 0 of 2 since the start");
     await waitForText(page, "2create-refundthe route is in shadow mode");
     assert.deepEqual(await page.locator(".answers :is(strong, span:nth-child(3))").allTextContents(), [
@@ -640,9 +641,15 @@ const scenarios = {
       ...["2", "the route is in shadow mode"],
     ]);
 
+    // The 502 has ended, so it leaves its party's box for one line below the chart.
+    const ended = page.locator("#notes .ended[data-key=server-error]");
+    assert.ok((await ended.boundingBox()).height < 50);
+    await page.locator("#notes [data-key=stored-server-error] [href='#errors']").waitFor();
+    assert.equal(await page.locator(".party strong").count(), 0);
+
     const chart = page.locator("#repeats + figure");
     const legend = [
-      ...["2xx or form redirect", "Repeat kept from the API", "Not protected"],
+      ...["2xx or redirect to the next page", "Repeat, not executed again", "Not protected"],
       ...["Refused or other", "Unknown outcome", "Server error"],
     ];
     assert.deepEqual(await chart.locator(".key").allTextContents(), legend);
@@ -660,18 +667,18 @@ const scenarios = {
     await signIn(page);
     await waitForText(page, "API: unreachable");
     await waitForText(page, "5All other requests502 upstream-unreachable: ");
-    assert.deepEqual(await presentFacts(page), ["✕API: unreachable"]);
+    assert.deepEqual(await urgentFindings(page), ["✕ api-unreachable"]);
     assert.equal(await page.getByText("Ready").count(), 0);
     await colorOf(page, "upstream-unreachable", "server-error");
     await waitForText(page, "1 request may have executed again");
     await waitForText(page, "If the API does not answer: a retry executes again");
     await screenshot(page, "api-down");
 
-    assert.deepEqual(await page.locator("#routes h3").allTextContents(), ["All other requests enforce"]);
+    assert.deepEqual(await page.locator("#routes article > h3").allTextContents(), ["All other requests enforce"]);
 
     await page.route(/\/report$/, (route) => route.abort());
     await waitForText(page, "The figures below are out of date.");
-    assert.equal(await page.locator(":is(#parties, #present, #recent, #notes) > *").count(), 0);
+    assert.equal(await page.locator(":is(#parties, #urgent, #recent, #notes) > *").count(), 0);
   },
 
   async incident(browser) {
@@ -680,11 +687,11 @@ const scenarios = {
     await signIn(page);
     await waitForText(page, "8 requests are running");
 
-    assert.deepEqual((await presentFacts(page)).sort(), [
-      "!1 unknown outcome to resolve.",
-      "!API: slow to answer",
-      "✕API: fails to finish its answers",
-      "✕API: unreachable",
+    assert.deepEqual((await urgentFindings(page)).sort(), [
+      "! api-slow",
+      "! api-unreachable",
+      "! response-lost",
+      "! unresolved",
     ]);
     assert.deepEqual(await page.locator(".party strong").allTextContents(), ["Unreachable"]);
     assert.equal(await page.getByText("health check").count(), 1);
@@ -692,9 +699,9 @@ const scenarios = {
 
     const box = (key) => page.locator(`[data-key=${key}]`).boundingBox();
     const keys = ["clients", "oncegate", "store", "api", "api-unreachable"];
-    const [clients, oncegate, store, api, trouble] = await Promise.all(keys.map(box));
+    const [clients, oncegate, store, api, finding] = await Promise.all(keys.map(box));
     assert.deepEqual([clients.y, store.y, clients.x], [oncegate.y, api.y, store.x]);
-    assert.ok(api.y < trouble.y && trouble.y + trouble.height < phone.height);
+    assert.ok(api.y < finding.y && finding.y + finding.height < phone.height);
     await expectToFitPhone(page);
   },
 

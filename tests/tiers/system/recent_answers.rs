@@ -1,6 +1,10 @@
-//! The report's recent answers, in the cases that need a store server.
+//! The report's recent answers, in the cases that need a store server or a long time.
 
-use std::collections::BTreeSet;
+use std::{
+    collections::BTreeSet,
+    thread,
+    time::{Duration, Instant},
+};
 
 use crate::support::{
     client::{Req, parallel},
@@ -9,14 +13,14 @@ use crate::support::{
     proxy::Proxy,
     redis::RedisServer,
     repo::read_repo_file,
-    report::{kinds, route, wait_for_recent},
+    report::{wait_for_findings, wait_for_recent},
     shadow::admin_json,
     sync::Latch,
     upstream::{Script, Upstream, incompressible_bytes},
 };
 
 #[test]
-fn locked_records_table_is_a_problem() {
+fn locked_records_table_fails_the_check() {
     let (postgres, upstream) = (PostgresServer::start(), Upstream::payments());
     let proxy = Proxy::builder(&upstream)
         .store(&postgres.url())
@@ -28,7 +32,7 @@ fn locked_records_table_is_a_problem() {
 
     // The requests can fail for different causes, so they may be in several groups.
     proxy.wait_until("the failures are counted", || {
-        kinds(&route(&proxy, "_defaults")["problems"]) == ["requests-failing"]
+        Scrape::fetch(&proxy).sum("oncegate_requests_failing") == 1.0
     });
     let output = proxy.report(&["--check"]);
     let summary = " since it started: 0 of 5 protected requests got a 2xx.\n";
@@ -38,6 +42,28 @@ fn locked_records_table_is_a_problem() {
         "{output:?}"
     );
     assert_eq!((output.code, upstream.executions_total()), (1, 0));
+}
+
+#[test]
+fn outage_without_traffic_fails_the_check_after_a_minute() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        exchange.respond(200, &[], b"")
+    }));
+    let proxy = Proxy::builder(&upstream)
+        .set("upstream", "health_uri = '/health'")
+        .start();
+    wait_for_findings(&proxy, &[]);
+
+    let stopped_at = Instant::now();
+    upstream.stop();
+    wait_for_findings(&proxy, &["warning api api-unreachable"]);
+    proxy.expect_no_problem();
+
+    // A minute is longer than the deadline of one wait.
+    thread::sleep(Duration::from_secs(50));
+    wait_for_findings(&proxy, &["error api api-unreachable"]);
+    assert!(stopped_at.elapsed() >= Duration::from_mins(1));
+    assert_eq!(proxy.report(&["--check"]).code, 1);
 }
 
 /// Returns the types in the HTTP reference, which another test compares with the source.

@@ -16,7 +16,8 @@ const ERRORS_AFTER_COMMIT: [StatusCode; 5] = [
 
 /// A setting that allows a second execution, a false success, or a replay to another caller.
 /// `Display` explains the consequence to the operator.
-#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Risk {
     /// `scope = []`. No `key.pattern` can prove that keys are hard to guess.
     #[display(

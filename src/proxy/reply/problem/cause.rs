@@ -23,6 +23,9 @@ pub(crate) const UPLOAD_STALLED: Cause =
     Fault::UploadStalled.because("the client's upload stalled");
 pub(crate) const NO_CALLER: Cause =
     Cause::no_fault("the credential in `scope` is missing, repeated or split");
+pub(crate) const UNPROTECTED_METHOD: Cause = Cause::no_fault("the method is not protected");
+pub(crate) const UNDECIDED: Cause =
+    Cause::no_fault("the request has no key, and `when` cannot be tested");
 const UNREAD_KEY: &str = "the key is in a header that `key.sources` does not list";
 
 /// Returns `None` if `rejection` says no more than its problem type.
@@ -94,7 +97,7 @@ pub(crate) fn unprotected(
             "no route matches the request"
         }
         PassthroughReason::Off => "no route lists the method",
-        PassthroughReason::Method => "the method is not protected",
+        PassthroughReason::Method => return UNPROTECTED_METHOD,
         PassthroughReason::Preflight => "a CORS preflight is never protected",
         PassthroughReason::Grpc => "gRPC is not supported",
         PassthroughReason::NoKey if has_key => UNREAD_KEY,
@@ -105,7 +108,7 @@ pub(crate) fn unprotected(
         }
         PassthroughReason::NoKey => key_missing(&route.policy, &request.headers),
         PassthroughReason::NoCaller => return NO_CALLER,
-        PassthroughReason::Undecided => "the request has no key, and `when` cannot be tested",
+        PassthroughReason::Undecided => return UNDECIDED,
         PassthroughReason::NotObserved => return shadowed(route),
     };
 

@@ -3,7 +3,7 @@
 use http::StatusCode;
 use oncegate_core::idempotency::protocol::rejection::SdkCategory;
 
-use crate::{fault::Fault, report::AnswerClass};
+use crate::fault::Fault;
 
 /// The kind of a problem. It converts to the end of the `type` URI, such as `key-missing`.
 #[derive(
@@ -60,7 +60,7 @@ pub(crate) enum ProblemType {
 
 impl ProblemType {
     /// Returns the status and title that a problem of this type has unless it sets others.
-    pub(super) fn status_and_title(self) -> (StatusCode, &'static str) {
+    pub(crate) fn status_and_title(self) -> (StatusCode, &'static str) {
         match self {
             Self::KeyMissing => (StatusCode::BAD_REQUEST, "Idempotency key missing"),
             Self::KeyInvalid => (StatusCode::BAD_REQUEST, "Idempotency key invalid"),
@@ -116,20 +116,6 @@ impl ProblemType {
             | Self::Cancelled
             | Self::Draining => return None,
         })
-    }
-
-    pub(crate) fn class(self) -> AnswerClass {
-        let (status, _) = self.status_and_title();
-
-        if self == Self::OutcomeUnknown {
-            AnswerClass::Unknown
-        } else if matches!(self, Self::InProgress | Self::ResponseNotStored) {
-            AnswerClass::Repeat
-        } else if status.is_server_error() {
-            AnswerClass::ServerError
-        } else {
-            AnswerClass::Other
-        }
     }
 
     pub(super) fn has_record(self) -> bool {

@@ -60,8 +60,8 @@ fn refusal_after_an_accepted_lookup_is_listed_and_is_no_problem() {
         }
 
         let report = proxy.report(&["--check"]);
-        let blamed = format!("(1 with 401, 1 with 403, 1 with 419, 2 with 429); {CAUSE}");
-        for row in [blamed.as_str(), "(1 with 402, 1 with 422)"] {
+        let blamed = "(1 with 401, 1 with 403, 1 with 419, 2 with 429); `GET /me` may have used up";
+        for row in [blamed, "(1 with 402, 1 with 422)"] {
             assert!(report.stdout.contains(row), "{report:?}");
         }
         assert_eq!(report.code, 0, "{report:?}");

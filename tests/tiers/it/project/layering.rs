@@ -22,7 +22,6 @@ const LAYERS: &[(&str, &str)] = &[
     ("routes", "idempotency"),
     ("data_loss", "idempotency"),
     ("fault", "runtime"),
-    ("report", "idempotency plural fault"),
     ("telemetry", "idempotency file_error tls http_client"),
     ("jwt", "idempotency file_error tls http_client telemetry"),
     (
@@ -35,7 +34,11 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "proxy",
-        "idempotency plural runtime fault failpoint tls routes report telemetry jwt store upstream",
+        "idempotency runtime fault failpoint tls routes telemetry jwt store upstream",
+    ),
+    (
+        "report",
+        "idempotency plural runtime fault routes telemetry store upstream proxy",
     ),
     (
         "server",
@@ -245,6 +248,7 @@ fn forbidden_imports_are_detected_in_any_syntax() {
             "crate::proxy::f",
         ),
         ("src/admin.rs", "use crate::proxy;", "crate::proxy"),
+        ("src/proxy.rs", "use crate::report;", "crate::report"),
         ("core/src/routes.rs", "use crate::*;", "crate::*"),
         ("src/unlisted.rs", "", "unlisted is missing from LAYERS"),
     ] {

@@ -238,7 +238,7 @@ fn doctor_and_report_warn_unless_the_check_gets_a_2xx() {
     for (status, verdict, notes) in [
         (200, "ok", vec![]),
         (301, "warn", vec!["health-check"]),
-        (503, "warn", vec!["upstream-unreachable"]),
+        (503, "warn", vec!["api-unreachable"]),
     ] {
         let api = Api::start(status, pay);
         let builder = api.builder();
@@ -246,7 +246,7 @@ fn doctor_and_report_warn_unless_the_check_gets_a_2xx() {
 
         // The second check follows the end of the first.
         api.upstream.wait_requests(2);
-        assert_eq!(report::kinds(&report::fetch(&proxy)["notes"]), notes);
+        assert_eq!(report::kinds(&report::fetch(&proxy)), notes);
         assert_eq!(proxy.admin_get("/readyz").status, 200);
 
         let (_, rows) = doctor(&builder.file());
@@ -343,10 +343,7 @@ fn broken_health_path_does_not_stop_a_working_api() {
         proxy.send(&Req::pay(key)).assert_executed(201);
     }
     assert_eq!(api.payments(), ["trial", "k1", "k2"]);
-    assert_eq!(
-        report::kinds(&report::fetch(&proxy)["notes"]),
-        ["health-check"]
-    );
+    assert_eq!(report::kinds(&report::fetch(&proxy)), ["health-check"]);
 
     api.set_health(502, &proxy);
 }
@@ -366,9 +363,9 @@ fn slow_check_runs_alone_and_its_late_answer_counts() {
     let proxy = builder.start();
 
     proxy.send(&Req::pay("k1")).assert_executed(201);
-    let notes = &report::fetch(&proxy)["notes"];
-    assert_eq!(report::kinds(notes), ["health-check"]);
-    assert!(notes.to_string().contains("takes over 2s"), "{notes}");
+    let report = report::fetch(&proxy);
+    assert_eq!(report::kinds(&report), ["health-check"]);
+    assert!(report.to_string().contains("takes over 2s"), "{report}");
 
     // `doctor` sends a check of its own, which takes longer than the interval of the proxy's.
     let (_, rows) = doctor(&builder.file());

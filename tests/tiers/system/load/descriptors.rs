@@ -6,7 +6,7 @@ use crate::support::{
     backend::Backend,
     client::{Client, Req},
     proxy::{Proxy, ProxyBuilder},
-    report::{self, kinds},
+    report::{self, failing_kinds, kinds},
     upstream::{Script, Upstream},
 };
 
@@ -62,13 +62,13 @@ fn expect_cause(proxy: &Proxy, client: &mut Client, request: &Req, problem: &str
 fn expect_only_the_limit_in_the_report(proxy: &Proxy, limit: u64) {
     let report = report::fetch(proxy);
 
-    assert_eq!(kinds(&report["problems"])[0], "out-of-descriptors");
-    let message = report["problems"][0]["message"].as_str().unwrap();
+    assert_eq!(failing_kinds(&report)[0], "out-of-descriptors");
+    let message = report["findings"][0]["details"][0].as_str().unwrap();
     assert!(
         message.ends_with(&format!("its limit is {limit}")),
         "{message}"
     );
-    assert_eq!(report["notes"], Value::Array(Vec::new()));
+    assert_eq!(kinds(&report), ["out-of-descriptors"]);
 }
 
 #[test]

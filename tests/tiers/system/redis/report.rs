@@ -1,18 +1,18 @@
-//! The problems of an instance, in `oncegate report`.
+//! The findings about the store, in `oncegate report`.
 
 use crate::support::{
     client::Req,
     metrics::Scrape,
     proxy::Proxy,
     redis::RedisServer,
-    report::{self, kinds, wait_for_troubles},
+    report::{self, failing_kinds, wait_for_findings},
     upstream::{Script, Upstream},
 };
 
-/// Waits until the instance has exactly the `expected` problems, and returns the report's text.
-fn wait_for_problems(proxy: &Proxy, expected: &[&str]) -> String {
-    proxy.wait_until(&format!("the problems are {expected:?}"), || {
-        kinds(&report::fetch(proxy)["problems"]) == expected
+/// Waits until the instance has exactly the `expected` errors, and returns the report's text.
+fn wait_for_errors(proxy: &Proxy, expected: &[&str]) -> String {
+    proxy.wait_until(&format!("the errors are {expected:?}"), || {
+        failing_kinds(&report::fetch(proxy)) == expected
     });
     proxy.report(&[]).stdout
 }
@@ -29,7 +29,7 @@ fn data_loss_outlasts_its_quarantine() {
 
     redis.command(&["FLUSHDB"]);
 
-    let text = wait_for_problems(&proxy, &["data-loss"]);
+    let text = wait_for_errors(&proxy, &["data-loss"]);
     assert!(text.contains("lost records at 20"), "{text}");
     assert_eq!(upstream.executions("k"), 1);
 }
@@ -67,7 +67,7 @@ fn outage_names_the_store_and_counts_bypasses() {
     proxy.wait_until("the store is unreachable", || {
         proxy.admin_get("/readyz").json()["reasons"][0] == "store: unreachable"
     });
-    let text = wait_for_problems(&proxy, &["store-unavailable"]);
+    let text = wait_for_errors(&proxy, &["store-unreachable"]);
     let expected = "  ✗ Redis: unreachable";
     assert_eq!(text.lines().nth(1), Some(expected), "{text}");
 
@@ -76,42 +76,44 @@ fn outage_names_the_store_and_counts_bypasses() {
             .send_until_not(&Req::pay("k"), "store-unavailable")
             .assert_marked(201, "unprotected");
     }
-    let text = wait_for_problems(&proxy, &["store-unavailable", "bypassed"]);
-    assert!(text.contains("problem: 2 requests bypassed"), "{text}");
-    proxy.wait_until("they are listed as unprotected", || {
-        let row = "Not protected:\n     2  _defaults  the store is unreachable  last ";
-        proxy.report(&[]).stdout.contains(row)
-    });
+    let text = wait_for_errors(&proxy, &["store-unreachable", "bypassed"]);
+    assert!(text.contains("error: 2 requests bypassed"), "{text}");
+    assert!(!text.contains("Not protected"), "{text}");
     assert_eq!(upstream.executions("k"), 2);
 }
 
 #[test]
-fn filling_store_is_a_warning_with_one_line_in_the_log() {
+fn filling_store_is_a_warning_and_then_an_error_with_one_line_in_the_log() {
     let redis = RedisServer::start_with(&["--maxmemory", "100mb"]);
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
     let fill = |key, mebibytes: u32| {
         redis.command(&["SETRANGE", key, &(mebibytes << 20).to_string(), "x"])
     };
-    wait_for_troubles(&proxy, &[]);
+    wait_for_findings(&proxy, &[]);
 
     fill("first", 63);
-    wait_for_troubles(&proxy, &["warning 0 Redis: filling up"]);
+    wait_for_findings(&proxy, &["warning store store-filling"]);
     proxy.send(&Req::pay("k")).assert_executed(201);
     proxy.expect_no_problem();
 
-    fill("second", 23);
-    wait_for_troubles(&proxy, &["problem 0 Redis: full"]);
+    fill("second", 11);
+    wait_for_findings(&proxy, &["error store store-filling"]);
+    proxy.send(&Req::pay("later")).assert_executed(201);
+    assert_eq!(proxy.report(&["--check"]).code, 1);
+
+    fill("third", 11);
+    wait_for_findings(&proxy, &["error store store-full"]);
 
     redis.command(&["CONFIG", "SET", "maxmemory", "200mb"]);
-    wait_for_troubles(&proxy, &[]);
+    wait_for_findings(&proxy, &[]);
     proxy.send(&Req::pay("k")).assert_replayed(201);
     assert_eq!(proxy.log_count("the store is filling up"), 1);
-    assert_eq!(upstream.executions_total(), 1);
+    assert_eq!(upstream.executions_total(), 2);
 }
 
 #[test]
-fn only_an_old_unknown_outcome_is_a_problem() {
+fn only_an_old_unknown_outcome_is_an_error() {
     let redis = RedisServer::start();
     let upstream = Upstream::start(Script::on_request(|exchange| exchange.close()));
     let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
@@ -128,7 +130,7 @@ fn only_an_old_unknown_outcome_is_a_problem() {
     // Bytes 114 to 121 of a record are its start time, which this moves to the year 2013.
     redis.command(&["SETRANGE", &redis.record_keys()[0], "117", "A"]);
 
-    let text = wait_for_problems(&proxy, &["unresolved"]);
+    let text = wait_for_errors(&proxy, &["unresolved"]);
     assert!(
         text.contains("2 outcomes are unknown") && text.contains("years"),
         "{text}"

@@ -9,7 +9,7 @@ use crate::{
             by_method, lose_request, lose_response, not_found, pay, wait_for_checks, with_probe,
         },
         proxy::{Proxy, ProxyBuilder, run_cli},
-        report::{kinds, route},
+        report::{failing_kinds, route},
         upstream::{Exchange, Script, Upstream},
     },
 };
@@ -280,7 +280,7 @@ fn control_that_reports_a_failure_passes_only_for_a_search() {
     expect_held(&proxy);
     proxy.wait_log_text(&format!("control: {MATCH_IN_LOG}"));
     // The control did not say "executed".
-    assert!(kinds(&route(&proxy, "_defaults")["problems"]).is_empty());
+    assert!(failing_kinds(&route(&proxy, "_defaults")).is_empty());
 
     let search = builder(&upstream).defaults(BY_STATUS).defaults(BY_SEARCH);
     proxy.reload(&search).unwrap();

@@ -1,11 +1,14 @@
-//! The report says which party has trouble: the clients, oncegate, the store or the API.
+//! Each incident is a finding of the right party, whose severity agrees with `--check`.
 
 use serde_json::{Value, json};
 
 use crate::support::{
+    backend::Backend,
     client::{Req, parallel},
+    encryption::{KEY, OTHER, assert_unreadable, with_keys},
+    metrics::Scrape,
     proxy::{Proxy, ProxyBuilder},
-    report::{fetch, report, route, wait_for_recent, wait_for_troubles},
+    report::{failing_kinds, fetch, report, route, wait_for_findings, wait_for_recent},
     shadow::send_and_count,
     upstream::{Script, Upstream},
 };
@@ -16,7 +19,7 @@ const ROUTES: [&str; 3] = ["pay", "refund", "payout"];
 fn answering(lookup: u16, post: u16) -> Script {
     Script::on_request(move |exchange| match exchange.request.target.as_str() {
         "/health" => exchange.respond(200, &[], b""),
-        "/me" => exchange.respond(lookup, &[], br#"{"id":1}"#),
+        "/me?token=secret" => exchange.respond(lookup, &[], br#"{"id":1}"#),
         _ => {
             exchange.execute();
             exchange.respond(post, &[], b"");
@@ -28,7 +31,7 @@ fn answering(lookup: u16, post: u16) -> Script {
 fn shop(upstream: &Upstream) -> ProxyBuilder {
     let mut builder = Proxy::builder(upstream)
         .defaults("scope = ['forward-auth']")
-        .defaults("forward_auth = { request = 'GET /me', identity = 'json:/id' }");
+        .defaults("forward_auth = { request = 'GET /me?token=secret', identity = 'json:/id' }");
     for name in ROUTES {
         builder = builder.route(&format!(
             "name = '{name}'\npath = '/{name}'\nkey.required = true"
@@ -43,18 +46,26 @@ fn post(route: &str) -> Req {
     Req::post(&format!("/{route}")).auth("a").key(route)
 }
 
-fn first_detail(summary: &Value) -> &str {
-    summary["troubles"][0]["details"][0].as_str().unwrap()
+/// Pays once with each of `keys`, and asserts the `status` of the answers.
+fn pay(proxy: &Proxy, keys: impl IntoIterator<Item = u32>, status: u16) {
+    for key in keys {
+        assert_eq!(proxy.send(&Req::pay(&key.to_string())).status, status);
+    }
+}
+
+fn first_detail(findings: &Value) -> &str {
+    findings[0]["details"][0].as_str().unwrap()
 }
 
 #[test]
-fn parties_without_trouble_show_facts_while_cards_are_declined() {
+fn parties_without_findings_show_facts_while_cards_are_declined() {
     let upstream = Upstream::start(answering(200, 402));
     let proxy = shop(&upstream).start();
     parallel(6, |number| proxy.send(&Req::pay(&number.to_string())));
     wait_for_recent(&proxy, "pay", &["6 402 executed"]);
 
-    let parties = &wait_for_troubles(&proxy, &[])["parties"];
+    wait_for_findings(&proxy, &[]);
+    let parties = &fetch(&proxy)["summary"]["parties"];
 
     let order = [0, 1, 2, 3].map(|index| &parties[index]["party"]);
     assert_eq!(order, ["clients", "oncegate", "store", "api"]);
@@ -74,40 +85,162 @@ fn failing_lookup_is_the_apis_and_is_said_once_for_all_routes() {
         assert_eq!(proxy.send(&post(name)).status, 503);
     }
 
-    let summary = wait_for_troubles(&proxy, &["problem 15 API: answers 500 to the lookup"]);
-    assert_eq!(summary["present"], json!([]));
+    let findings = wait_for_findings(&proxy, &["error api lookup-failed"]);
+    assert_eq!(findings[0]["routes"], json!(["pay", "payout", "refund"]));
 
     let output = proxy.report(&["--check"]);
-    let line = "\n  ✗ API: answers 500 to the lookup (15 requests on 3 routes were not executed, ";
+    let line = "\n  ✗ API: answers 500 to `GET /me` (15 requests on 3 routes were not executed, ";
     assert!(output.stdout.contains(line), "{output:?}");
-    assert!(output.stderr.contains("found: requests-failing"));
+    assert!(output.stderr.contains("found: lookup-failed"));
+    for hidden in ["secret", "forward-auth", "lookup"] {
+        assert!(!output.stdout.contains(hidden), "{output:?}");
+    }
     assert_eq!((output.code, upstream.executions_total()), (1, 0));
 }
 
 #[test]
-fn stored_500_is_the_apis_until_it_recovers_and_its_replay_is_not_counted() {
+fn stored_500s_are_an_error_and_then_a_warning_while_they_are_replayed() {
     let upstream = Upstream::start(answering(200, 500));
     let proxy = shop(&upstream).start();
 
-    proxy.send(&post("pay")).assert_executed(500);
-    proxy.send(&post("pay")).assert_replayed(500);
-    wait_for_recent(&proxy, "pay", &["1 500 executed", "1 500 replayed"]);
-
-    let summary = wait_for_troubles(
-        &proxy,
-        &["problem 1 API: answers 500, and these are stored"],
-    );
-    assert_eq!(summary["repeats"]["count"], 0);
-    proxy.expect_no_problem();
+    pay(&proxy, 0..20, 500);
+    wait_for_findings(&proxy, &["error api stored-server-error"]);
+    assert_eq!(failing_kinds(&fetch(&proxy)), ["stored-server-error"]);
 
     upstream.set_script(answering(200, 201));
-    proxy.send(&Req::pay("later")).assert_executed(201);
-    wait_for_troubles(&proxy, &["note 1 API: answered 500, and these are stored"]);
-    assert_eq!(upstream.executions_total(), 2);
+    pay(&proxy, 20..21, 201);
+    wait_for_findings(&proxy, &["ended api stored-server-error"]);
+
+    proxy.send(&Req::pay("0")).assert_replayed(500);
+    let findings = wait_for_findings(&proxy, &["warning api stored-server-error"]);
+    assert!(findings[0]["remedy"].to_string().contains("--status 5xx"));
+    assert_eq!(failing_kinds(&fetch(&proxy)), ["stored-server-error"]);
+
+    // With these, the failures are less than a fifth.
+    pay(&proxy, 21..110, 201);
+    wait_for_findings(&proxy, &["warning api stored-server-error"]);
+    proxy.expect_no_problem();
+    assert_eq!(
+        Scrape::fetch(&proxy).sum("oncegate_failed_requests_total"),
+        20.0
+    );
+    assert_eq!(upstream.executions_total(), 110);
 }
 
 #[test]
-fn outage_that_has_ended_is_a_note_in_the_past_tense() {
+fn one_500_with_five_retries_is_a_warning() {
+    let upstream = Upstream::start(answering(200, 500));
+    let proxy = shop(&upstream).start();
+
+    pay(&proxy, [0; 6], 500);
+
+    wait_for_recent(&proxy, "pay", &["5 500 replayed", "1 500 executed"]);
+    wait_for_findings(&proxy, &["warning api stored-server-error"]);
+    assert_eq!(fetch(&proxy)["summary"]["repeats"]["count"], 0);
+    proxy.expect_no_problem();
+    assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
+fn causes_on_one_route_add_up() {
+    let upstream = Upstream::start(answering(200, 500));
+    let proxy = shop(&upstream).start();
+
+    pay(&proxy, 0..3, 500);
+    upstream.set_script(answering(500, 201));
+    pay(&proxy, 3..6, 503);
+
+    wait_for_findings(
+        &proxy,
+        &["error api stored-server-error", "error api lookup-failed"],
+    );
+    assert_eq!(proxy.report(&["--check"]).code, 1);
+    assert_eq!(upstream.executions_total(), 3);
+}
+
+#[test]
+fn server_errors_that_use_up_no_key_are_a_warning() {
+    for setting in ["mode = 'shadow'", "outcome = 'webhook'"] {
+        let upstream = Upstream::start(answering(200, 500));
+        let proxy = Proxy::builder(&upstream)
+            .route(&format!("name = 'pay'\npath = '/pay'\n{setting}"))
+            .start();
+
+        pay(&proxy, 0..9, 500);
+
+        wait_for_findings(&proxy, &["warning api server-error"]);
+        assert!(!report(&proxy, &["--check"]).contains("Not protected"));
+        assert_eq!(upstream.executions_total(), 9);
+    }
+}
+
+#[test]
+fn refusal_of_every_request_is_a_warning_until_the_next_success() {
+    for (lookup, status, executions) in [(200, 400, 6), (200, 401, 6), (200, 429, 6), (403, 403, 1)]
+    {
+        let upstream = Upstream::start(answering(lookup, status));
+        let proxy = shop(&upstream).start();
+
+        pay(&proxy, 0..5, status);
+        let findings = wait_for_findings(&proxy, &["warning api api-refusing"]);
+        assert!(first_detail(&findings).contains(&format!("(5 with {status}")));
+        assert_eq!(findings[0]["remedy"], Value::Null);
+        proxy.expect_no_problem();
+
+        upstream.set_script(answering(200, 201));
+        pay(&proxy, 5..6, 201);
+        wait_for_findings(&proxy, &[]);
+        assert_eq!(upstream.executions_total(), executions);
+    }
+}
+
+#[test]
+fn healthy_shop_with_a_scanner_and_declined_cards_has_only_a_note() {
+    let upstream = Upstream::start(answering(200, 201));
+    let proxy = shop(&upstream).start();
+
+    pay(&proxy, 0..20, 201);
+    upstream.set_script(answering(200, 402));
+    pay(&proxy, 20..30, 402);
+    upstream.set_script(answering(401, 201));
+    pay(&proxy, 30..40, 401);
+    parallel(5, |_| proxy.send(&Req::post("/pay")));
+
+    wait_for_findings(&proxy, &["note clients key-missing"]);
+    let text = report(&proxy, &["--check"]);
+    assert_eq!(text.lines().nth(1), Some("Other answers:"), "{text}");
+    assert_eq!(upstream.executions_total(), 30);
+}
+
+#[test]
+fn wrong_encryption_key_stays_a_warning_while_new_payments_succeed() {
+    let upstream = Upstream::start(answering(200, 201));
+    let config = Backend::Embedded.proxy(&upstream);
+    let start = |key| with_keys(config.clone(), &format!("'{key}'")).start();
+    pay(&start(KEY), 0..1, 201);
+
+    let proxy = start(OTHER);
+    assert_unreadable(&proxy, &Req::pay("0"));
+
+    // The end of this later fault shows that enough time has passed.
+    upstream.set_script(answering(200, 500));
+    pay(&proxy, 1..2, 500);
+    upstream.set_script(answering(200, 201));
+    pay(&proxy, 2..12, 201);
+
+    wait_for_findings(
+        &proxy,
+        &[
+            "warning oncegate wrong-encryption-key",
+            "ended api stored-server-error",
+        ],
+    );
+    proxy.expect_no_problem();
+    assert_eq!(upstream.executions_total(), 12);
+}
+
+#[test]
+fn outage_that_has_ended_is_one_line_and_still_fails_the_check() {
     let upstream = Upstream::start(answering(200, 201));
     let proxy = shop(&upstream).start();
 
@@ -115,19 +248,23 @@ fn outage_that_has_ended_is_a_note_in_the_past_tense() {
     for name in ROUTES.repeat(5) {
         assert_eq!(proxy.send(&post(name)).status, 503);
     }
-    wait_for_troubles(&proxy, &["problem 15 API: unreachable"]);
+    wait_for_findings(&proxy, &["error api api-unreachable"]);
 
     upstream.restart();
     proxy.send(&post("pay")).assert_executed(201);
 
-    let summary = wait_for_troubles(&proxy, &["note 15 API: was unreachable"]);
-    assert!(first_detail(&summary).ends_with(" ago"), "{summary}");
-    assert_eq!(summary["present"], json!([]));
+    let findings = wait_for_findings(&proxy, &["ended api api-unreachable"]);
+    assert_eq!(findings[0]["remedy"], Value::Null);
+
+    let output = proxy.report(&["--check"]);
+    let line = "\n  - API: was unreachable (15 requests on 3 routes were not executed, ";
+    assert!(output.stdout.contains(line), "{output:?}");
+    assert_eq!(output.code, 1);
     assert_eq!(upstream.executions_total(), 1);
 }
 
 #[test]
-fn outage_that_no_request_has_met_is_still_a_note() {
+fn short_restart_that_no_request_has_met_passes_the_check() {
     let upstream = Upstream::start(answering(200, 201));
     let proxy = shop(&upstream)
         .set("upstream", "health_uri = '/health'")
@@ -135,11 +272,13 @@ fn outage_that_no_request_has_met_is_still_a_note() {
     proxy.send(&post("pay")).assert_executed(201);
 
     upstream.stop();
-    wait_for_troubles(&proxy, &["problem 0 API: unreachable"]);
+    wait_for_findings(&proxy, &["warning api api-unreachable"]);
+    proxy.expect_no_problem();
     upstream.restart();
 
-    let summary = wait_for_troubles(&proxy, &["note 0 API: was unreachable"]);
-    assert!(first_detail(&summary).ends_with(" ago"), "{summary}");
+    let findings = wait_for_findings(&proxy, &["ended api api-unreachable"]);
+    proxy.expect_no_problem();
+    assert!(first_detail(&findings).ends_with(" ago"), "{findings}");
 }
 
 #[test]
@@ -151,13 +290,14 @@ fn hang_stays_the_apis_when_its_connections_are_used_up() {
     let _hanging = ["a", "b"].map(|key| Req::pay(key).begin(proxy.address()));
     latch.wait_for_waiters(2);
 
-    let summary = wait_for_troubles(&proxy, &["warning 0 API: slow to answer"]);
-    assert!(first_detail(&summary).starts_with("2 requests are running at the API, the oldest"));
+    let findings = wait_for_findings(&proxy, &["warning api api-slow"]);
+    assert!(first_detail(&findings).starts_with("2 requests are running at the API, the oldest"));
     assert!(report(&proxy, &[]).contains("started: 2 still running; "));
 
     assert_eq!(proxy.send(&Req::pay("c")).problem_type(), "overloaded");
-    let summary = wait_for_troubles(&proxy, &["problem 1 API: slow to answer"]);
-    let details = &summary["troubles"][0]["details"];
+    wait_for_recent(&proxy, "_defaults", &["1 503 not-executed overloaded"]);
+    let findings = wait_for_findings(&proxy, &["warning api api-slow"]);
+    let details = &findings[0]["details"];
     assert_eq!(details[1], "`upstream.max_connections` is reached");
 
     latch.open();
@@ -172,13 +312,10 @@ fn missing_keys_are_the_clients_from_the_fifth_and_only_a_warning() {
 
     parallel(4, |_| proxy.send(&without_key));
     wait_for_recent(&proxy, "pay", &["4 400 not-executed key-missing"]);
-    wait_for_troubles(&proxy, &[]);
+    wait_for_findings(&proxy, &[]);
 
     proxy.send(&without_key);
-    wait_for_troubles(
-        &proxy,
-        &["warning 5 Clients: requests without a key are refused"],
-    );
+    wait_for_findings(&proxy, &["warning clients key-missing"]);
     proxy.expect_no_problem();
     assert_eq!(upstream.executions_total(), 0);
 }
@@ -187,21 +324,21 @@ fn missing_keys_are_the_clients_from_the_fifth_and_only_a_warning() {
 fn key_on_a_path_without_a_route_is_a_warning_while_a_route_is_unused() {
     let upstream = Upstream::start(answering(200, 201));
     let proxy = shop(&upstream).start();
-    let trouble = "2 oncegate: requests had a key, and no route protects their path";
 
     // Neither a GET nor a path whose own route is off needs protection.
-    proxy.send(&Req::get("/me").key("k"));
+    proxy.send(&Req::get("/health").key("k"));
     for path in ["login", "refund", "payout", "api/pay", "api/pay"] {
         assert_eq!(proxy.send(&post(path)).status, 201);
     }
 
-    wait_for_troubles(&proxy, &[&format!("warning {trouble}")]);
+    wait_for_findings(&proxy, &["warning oncegate unrouted"]);
     let text = report(&proxy, &["--check"]);
+    assert!(text.contains("(2 requests were forwarded"), "{text}");
     assert!(text.contains("`log.path = true`"), "{text}");
     assert!(text.contains("\npay (enforce)\n  this route has had no request\n"));
 
     proxy.send(&post("pay")).assert_executed(201);
-    wait_for_troubles(&proxy, &[&format!("note {trouble}")]);
+    wait_for_findings(&proxy, &["note oncegate unrouted"]);
     assert_eq!(upstream.executions_total(), 6);
 }
 
@@ -210,33 +347,64 @@ fn key_on_a_path_without_a_route_is_past_once_a_reload_has_stopped_it() {
     let upstream = Upstream::start(answering(200, 201));
     let config = shop(&upstream);
     let proxy = config.start();
-    let trouble = "1 oncegate: requests had a key, and no route";
 
     proxy.send(&post("api/pay"));
-    wait_for_troubles(&proxy, &[&format!("warning {trouble} protects their path")]);
+    wait_for_findings(&proxy, &["warning oncegate unrouted"]);
 
     let corrected = config.route("name = 'api'\npath = '/api/pay'");
     proxy.reload(&corrected).unwrap();
     proxy.send(&post("api/pay")).assert_executed(201);
 
-    wait_for_troubles(&proxy, &[&format!("note {trouble} protected their path")]);
+    wait_for_findings(&proxy, &["ended oncegate unrouted"]);
     assert_eq!(upstream.executions_total(), 2);
 }
 
 #[test]
+fn reload_that_gives_a_busy_route_a_wrong_path_is_a_warning() {
+    let upstream = Upstream::payments();
+    let config = |path| {
+        Proxy::builder(&upstream)
+            .defaults("mode = 'off'")
+            .route(&format!("name = 'pay'\npath = '{path}'\nmode = 'enforce'"))
+    };
+    let proxy = config("/pay").start();
+    pay(&proxy, 0..9, 201);
+
+    // The route still counts as used after a reload that leaves its path alone.
+    proxy
+        .reload(&config("/pay").defaults("lease = '40s'"))
+        .unwrap();
+    proxy.send(&post("other"));
+    wait_for_findings(&proxy, &["note oncegate unrouted"]);
+
+    proxy.reload(&config("/typo")).unwrap();
+    pay(&proxy, [9, 9], 201);
+
+    let findings = wait_for_findings(&proxy, &["warning oncegate unrouted"]);
+    assert_eq!(findings[0]["details"][1], "no request has matched `pay`");
+    assert!(!report(&proxy, &["--check"]).contains("Not protected"));
+    assert_eq!(upstream.executions("9"), 2);
+}
+
+#[test]
 fn shadow_mode_names_the_cause_of_what_it_cannot_evaluate() {
-    for (status, trouble) in [
-        (301, "warning 1 oncegate: the configured lookup gets a 301"),
-        (404, "warning 1 oncegate: the configured lookup gets a 404"),
-        (500, "warning 1 API: answers 500 to the lookup"),
+    for (status, expected) in [
+        (301, "warning oncegate lookup-misconfigured"),
+        (404, "warning oncegate lookup-misconfigured"),
+        (500, "warning api lookup-failed"),
     ] {
         let upstream = Upstream::start(answering(status, 201));
         let proxy = shop(&upstream).defaults("mode = 'shadow'").start();
 
         send_and_count(&proxy, &post("pay"));
 
-        let summary = wait_for_troubles(&proxy, &[trouble]);
-        assert!(first_detail(&summary).contains("not evaluated in shadow mode"));
+        let findings = wait_for_findings(&proxy, &[expected]);
+        assert!(
+            findings[0]["title"]
+                .to_string()
+                .contains(&status.to_string())
+        );
+        assert!(first_detail(&findings).contains("not evaluated in shadow mode"));
         assert_eq!(fetch(&proxy)["summary"]["predictions"], json!([]));
         assert_eq!(upstream.executions_total(), 1);
     }

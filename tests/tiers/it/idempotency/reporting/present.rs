@@ -1,22 +1,18 @@
 //! The report leads with what is wrong now, and is short if nothing is.
 
 use regex::Regex;
-use serde_json::json;
 
 use crate::support::{
     client::{Req, parallel},
     h2_client::H2Client,
     proxy::Proxy,
-    report::{self, kinds, report, wait_for_recent},
-    shadow::admin_json,
+    report::{self, report, wait_for_findings, wait_for_recent},
     upstream::Upstream,
 };
 
 /// Waits until running executions are reported, and returns the line after the headline.
 fn wait_for_running(proxy: &Proxy) -> String {
-    proxy.wait_until("the executions are reported", || {
-        kinds(&admin_json(proxy, "/report")["summary"]["troubles"]) == ["api-slow"]
-    });
+    wait_for_findings(proxy, &["warning api api-slow"]);
 
     let text = report(proxy, &["--check"]);
     text.lines().nth(1).unwrap().to_owned()
@@ -53,7 +49,9 @@ fn hanging_executions_are_counted_after_five_seconds_with_or_without_their_clien
 
     latch.open();
     proxy.wait_until("nothing is running", || {
-        report::fetch(&proxy)["notes"] == json!([])
+        !report::fetch(&proxy)["findings"]
+            .to_string()
+            .contains("running at the API")
     });
     assert_eq!(upstream.requests().len(), 7);
 }
@@ -80,7 +78,7 @@ fn retries_that_wait_for_a_hanging_execution_are_counted() {
 }
 
 #[test]
-fn double_clicks_are_kept_from_the_api_and_are_no_failures() {
+fn double_clicks_are_not_executed_again_and_are_no_failures() {
     let (upstream, latch) = Upstream::with_latch();
     let proxy = Proxy::builder(&upstream).start();
     let mut first = Req::pay("k").begin(proxy.address());
@@ -105,8 +103,8 @@ fn double_clicks_are_kept_from_the_api_and_are_no_failures() {
     wait_for_recent(&proxy, "_defaults", &answers);
 
     let text = report(&proxy, &["--check"]);
-    let repeats = " ago.\n5 repeated requests were kept from the API: 2 got a replay, 3 came while \
-                   the first was running.\n\n";
+    let repeats = " ago.\n5 repeated requests were not executed again: 2 got a replay, 3 came \
+                   while the first was running.\n\n";
     assert!(text.contains(": 3 of 3 protected requests got"), "{text}");
     assert!(text.contains(repeats), "{text}");
     assert_eq!(upstream.executions_total(), 1);
@@ -123,9 +121,7 @@ fn outage_is_said_once_after_the_headline_with_its_waiting_requests() {
     };
     let proxy = builder("1s").start();
     parallel(5, |number| proxy.send(&Req::pay(&number.to_string())));
-    proxy.wait_until("the requests are failing", || {
-        kinds(&report::route(&proxy, "_defaults")["problems"]) == ["requests-failing"]
-    });
+    wait_for_findings(&proxy, &["error api api-unreachable"]);
 
     proxy.reload(&builder("5m")).unwrap();
     let _waiting = ["a", "b"].map(|key| Req::pay(key).begin(proxy.address()));

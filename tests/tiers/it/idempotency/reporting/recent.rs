@@ -10,7 +10,7 @@ use crate::support::{
     h2_client::H2Client,
     metrics::Scrape,
     proxy::{Proxy, ProxyBuilder},
-    report::{kinds, route, wait_for_recent},
+    report::{failing_kinds, route, wait_for_recent},
     shadow::send_and_count,
     upstream::{Script, Upstream},
 };
@@ -65,15 +65,15 @@ fn assert_has_row(proxy: &Proxy, row: &str) {
 #[track_caller]
 fn assert_failing(proxy: &Proxy, expected: bool) {
     let route = route(proxy, "pay");
-    let has_problem = kinds(&route["problems"]).contains(&"requests-failing");
-    assert_eq!(has_problem, expected, "{route}");
+    let fails_check = !failing_kinds(&route).is_empty();
+    assert_eq!(fails_check, expected, "{route}");
 
     let gauge = Scrape::fetch(proxy).get("oncegate_requests_failing{route=\"pay\"}");
     assert_eq!(gauge, f64::from(expected));
 }
 
 #[test]
-fn payments_that_hang_are_a_problem() {
+fn payments_that_hang_fail_the_check() {
     let (upstream, latch) = Upstream::with_latch();
     let proxy = builder(&upstream, "response_timeout = '1s'").start();
 
@@ -105,7 +105,7 @@ fn stored_redirects_are_shown() {
     wait_for_recent(&proxy, "pay", &["6 201 executed", "2 301 executed"]);
     assert_starts_with(
         &proxy,
-        "6 of 8 protected requests got a 2xx, the last … ago.\nOther answers:\n     \
+        "6 of 8 protected requests got a 2xx, most recently … ago.\nOther answers:\n     \
          2  pay  301 executed  last ",
     );
     assert_failing(&proxy, false);
@@ -144,7 +144,7 @@ fn form_redirects_count_like_a_2xx() {
 
     assert_starts_with(
         &proxy,
-        "21 of 26 protected requests got a form redirect, the last … ago.\n",
+        "21 of 26 protected requests got a redirect to the next page, most recently … ago.\n",
     );
     assert_has_row(&proxy, "5  pay  502 upstream-unreachable");
     assert_eq!(
@@ -169,7 +169,7 @@ fn redirect_with_307_or_308_counts_only_if_the_route_stores_it() {
         let storing = builder(&upstream, &format!("outcome.store = [{status}]")).start();
         pay(&storing, 0..2, status);
         wait_for_recent(&storing, "pay", &[&format!("2 {status} executed")]);
-        assert_starts_with(&storing, "2 of 2 protected requests got a form redirect");
+        assert_starts_with(&storing, "2 of 2 protected requests got a redirect");
 
         let releasing = builder(&upstream, "").start();
         pay(&releasing, 0..2, status);
@@ -256,10 +256,10 @@ fn refused_lookups_are_shown() {
     pay(&proxy, 0..6, 401);
 
     wait_for_recent(&proxy, "pay", &["6 401 not-executed"]);
-    assert_starts_with(
+    assert_starts_with(&proxy, "0 of 6 protected requests got a 2xx.\n");
+    assert_has_row(
         &proxy,
-        "0 of 6 protected requests got a 2xx.\nOther answers:\n     \
-         6  pay  refused by the API (6 with 401 at the login check)  last ",
+        "6  pay  refused by the API (6 with 401 from `GET /me`)  last ",
     );
     assert_failing(&proxy, false);
     assert_eq!(upstream.executions_total(), 0);
@@ -285,7 +285,7 @@ fn shadow_line_has_the_refusals() {
 }
 
 #[test]
-fn flood_of_401s_neither_raises_nor_hides_the_problem() {
+fn flood_of_401s_neither_raises_nor_hides_failures() {
     let upstream = Upstream::start(Script::on_request(|exchange| {
         exchange.respond(401, &[], b"");
     }));
@@ -301,13 +301,13 @@ fn flood_of_401s_neither_raises_nor_hides_the_problem() {
     pay(&proxy, 205..305, 401);
 
     proxy.wait_until("the failures are counted", || {
-        !kinds(&route(&proxy, "pay")["problems"]).is_empty()
+        !failing_kinds(&route(&proxy, "pay")).is_empty()
     });
     assert_failing(&proxy, true);
 }
 
 #[test]
-fn errors_of_the_api_and_conflicts_are_no_problem() {
+fn unknown_5xx_of_the_api_is_a_failure_and_its_retry_is_not() {
     let upstream = Upstream::start(Script::on_request(|exchange| {
         exchange.execute();
         exchange.respond(503, &[], b"");
@@ -319,7 +319,11 @@ fn errors_of_the_api_and_conflicts_are_no_problem() {
 
     let expected = ["6 503 unknown", "5 504 unknown outcome-unknown"];
     wait_for_recent(&proxy, "pay", &expected);
-    assert_failing(&proxy, false);
+    assert_failing(&proxy, true);
+    assert_eq!(
+        Scrape::fetch(&proxy).sum("oncegate_failed_requests_total"),
+        6.0
+    );
     assert_eq!(upstream.executions_total(), 6);
 }
 

@@ -11,7 +11,7 @@ use crate::{
         metrics::Scrape,
         probe::{by_method, probe_count, wait_for_checks},
         proxy::{Proxy, ProxyBuilder},
-        report::{kinds, route},
+        report::{failing_kinds, route},
         upstream::{Script, Upstream},
     },
 };
@@ -69,16 +69,17 @@ fn condition_is_a_problem_until_it_is_moved() {
     assert_eq!(probe_count(&api), 2);
 
     proxy.reload(&released.defaults("lease = '40s'")).unwrap();
-    let problems = route(&proxy, "_defaults")["problems"].take();
-    assert_eq!(kinds(&problems), ["released-but-executed"]);
+    let report = route(&proxy, "_defaults");
+    let findings = &report["findings"];
+    assert_eq!(failing_kinds(&report), ["released-but-executed"]);
     assert!(
-        problems.to_string().contains("json:/error/code=-32602"),
-        "{problems}"
+        findings.to_string().contains("json:/error/code=-32602"),
+        "{findings}"
     );
 
     let corrected = builder(&api, "outcome.unknown_if = ['json:/error/code=-32602']");
     proxy.reload(&corrected).unwrap();
-    assert!(kinds(&route(&proxy, "_defaults")["problems"]).is_empty());
+    assert!(failing_kinds(&route(&proxy, "_defaults")).is_empty());
 }
 
 #[test]
@@ -93,9 +94,9 @@ fn each_status_is_checked_and_no_other_check_is_displaced() {
     }
 
     let report = route(&proxy, "_defaults");
-    let problems = &report["problems"];
-    assert!(problems[0].to_string().contains("status 409"), "{problems}");
-    assert!(problems[1].to_string().contains("status 429"), "{problems}");
+    let findings = &report["findings"];
+    assert!(findings[0].to_string().contains("status 409"), "{findings}");
+    assert!(findings[1].to_string().contains("status 429"), "{findings}");
     assert_eq!(
         Scrape::fetch(&proxy).sum("oncegate_probe_checks_total"),
         0.0
@@ -157,7 +158,7 @@ fn login_page_proves_nothing_and_fails_no_control() {
     // The proxy closes the connection when it has read the control's response.
     upstream.wait_closed(upstream.last_request().connection);
 
-    assert!(kinds(&route(&proxy, "_defaults")["problems"]).is_empty());
+    assert!(failing_kinds(&route(&proxy, "_defaults")).is_empty());
     let scrape = Scrape::fetch(&proxy);
     assert_eq!(scrape.sum(FOUND), 0.0);
     assert_eq!(scrape.sum("oncegate_probe_control_failures_total"), 0.0);

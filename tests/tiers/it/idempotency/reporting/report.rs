@@ -1,4 +1,4 @@
-//! The counts, problems and notes of each route in `oncegate report`.
+//! The counts and findings of each route in `oncegate report`.
 
 use serde_json::{Value, json};
 
@@ -9,7 +9,7 @@ use crate::{
         keys,
         metrics::Scrape,
         proxy::{Proxy, log_field, run_cli},
-        report::{self, kinds, route},
+        report::{self, failing_kinds, kinds, route, wait_for_findings},
         scripts::execute_and_wait,
         shadow::{PAY, send_and_count},
         sync::Latch,
@@ -107,15 +107,15 @@ fn unknown_outcomes_are_counted_and_pass_the_check() {
     }
 
     let text = report::report(&proxy, &["--check"]);
-    let below_trouble = text.lines().nth(3);
+    let below_cause = text.lines().nth(3);
     assert_eq!(
-        below_trouble,
+        below_cause,
         Some("  warning: 2 unknown outcomes to resolve")
     );
 }
 
 #[test]
-fn server_errors_and_their_replays_are_a_note_that_passes_the_check() {
+fn server_errors_and_their_replays_are_a_warning_that_passes_the_check() {
     let upstream = Upstream::start(Script::on_request(|exchange| {
         exchange.execute();
         exchange.respond(exchange.request.target[1..].parse().unwrap(), &[], b"");
@@ -124,10 +124,10 @@ fn server_errors_and_their_replays_are_a_note_that_passes_the_check() {
     let post = |path| Req::post(path).auth("a").key(path);
     proxy.send(&post("/402")).assert_executed(402);
     proxy.send(&post("/402")).assert_replayed(402);
-    assert_eq!(report::fetch(&proxy)["notes"], json!([]));
+    wait_for_findings(&proxy, &[]);
 
     proxy.send(&post("/500")).assert_executed(500);
-    assert_eq!(kinds(&report::fetch(&proxy)["notes"]), ["server-errors"]);
+    wait_for_findings(&proxy, &["warning api stored-server-error"]);
 
     for _ in 0..2 {
         proxy.send(&post("/500")).assert_replayed(500);
@@ -141,8 +141,7 @@ fn server_errors_and_their_replays_are_a_note_that_passes_the_check() {
     );
 
     let text = report::report(&proxy, &["--check"]);
-    let expected = "\n  note: in the last hour, 1 request got a \
-        server error that was stored, and 2 requests got a replay";
+    let expected = "; 2 requests were given a replay of the error";
     assert!(text.contains(expected), "{text}");
 
     let command = text.split("`oncegate keys ").nth(1).unwrap();
@@ -252,7 +251,7 @@ fn invented_names_do_not_make_the_report_grow() {
 }
 
 #[test]
-fn refused_strangers_cause_no_problem() {
+fn refused_strangers_cause_no_error() {
     let doubts = ["suspected-duplicates", "reference-missing"];
     for (mode, status, length, notes) in [
         ("enforce", 400, 20, &[][..]),
@@ -285,32 +284,32 @@ fn refused_strangers_cause_no_problem() {
         }
 
         let route = route(&proxy, "pay");
-        assert_eq!(route["problems"], json!([]), "{mode} {status} {length}");
-        assert_eq!(kinds(&route["notes"]), notes, "{mode} {status} {length}");
+        assert!(failing_kinds(&route).is_empty(), "{mode} {status} {length}");
+
+        let mut kinds = kinds(&route);
+        kinds.retain(|kind| *kind != "api-refusing");
+        assert_eq!(kinds, notes, "{mode} {status} {length}");
     }
 }
 
 #[test]
-fn unreachable_api_is_a_note_until_it_is_reached() {
+fn unreachable_api_is_a_warning_until_it_is_reached() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
 
     upstream.stop();
     assert_eq!(proxy.send(&Req::pay("k")).status, 502);
-    assert_eq!(
-        kinds(&report::fetch(&proxy)["notes"]),
-        ["upstream-unreachable"]
-    );
+    wait_for_findings(&proxy, &["warning api api-unreachable"]);
     let text = report::report(&proxy, &["--check"]);
-    assert!(text.contains("✗ API: unreachable"), "{text}");
+    assert!(text.contains("! API: unreachable"), "{text}");
 
     upstream.restart();
     proxy.send(&Req::pay("k")).assert_executed(201);
-    assert_eq!(report::fetch(&proxy)["notes"], json!([]));
+    wait_for_findings(&proxy, &["ended api api-unreachable"]);
 }
 
 #[test]
-fn shadow_duplicates_are_a_problem_until_the_route_enforces() {
+fn shadow_duplicates_are_an_error_until_the_route_enforces() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).route(PAY).start();
 
@@ -318,10 +317,7 @@ fn shadow_duplicates_are_a_problem_until_the_route_enforces() {
     proxy.expect_no_problem();
 
     send_and_count(&proxy, &Req::pay("k"));
-    assert_eq!(
-        kinds(&route(&proxy, "pay")["problems"]),
-        ["shadow-duplicates"]
-    );
+    assert_eq!(failing_kinds(&route(&proxy, "pay")), ["shadow-duplicates"]);
 
     proxy
         .reload(&Proxy::builder(&upstream).route(&PAY.replace("shadow", "enforce")))
@@ -333,7 +329,7 @@ fn shadow_duplicates_are_a_problem_until_the_route_enforces() {
 }
 
 #[test]
-fn own_field_that_ten_requests_could_not_supply_is_a_problem() {
+fn own_field_that_ten_requests_could_not_supply_is_an_error() {
     let upstream = Upstream::payments();
     let builder = |reference: &str| {
         Proxy::builder(&upstream)
@@ -356,18 +352,18 @@ fn own_field_that_ten_requests_could_not_supply_is_a_problem() {
     send("/own", 9);
     proxy.expect_no_problem();
     send("/own", 1);
-    let problems = route(&proxy, "own")["problems"].take();
-    assert_eq!(kinds(&problems), ["reference-missing", "stamp-missing"]);
+    let own = route(&proxy, "own");
+    assert_eq!(failing_kinds(&own), ["reference-missing", "stamp-missing"]);
     assert!(
-        problems[0]["message"]
+        own["findings"][0]["title"]
             .as_str()
             .unwrap()
             .contains("json:/typo"),
-        "{problems}"
+        "{own}"
     );
 
     proxy.reload(&builder("json:/amount")).unwrap();
-    assert_eq!(kinds(&route(&proxy, "own")["problems"]), ["stamp-missing"]);
+    assert_eq!(failing_kinds(&route(&proxy, "own")), ["stamp-missing"]);
     send("/own", 1);
     let form = Req::post("/own")
         .without("Content-Type")
@@ -502,7 +498,7 @@ fn list_without_a_total_only_confirms() {
 }
 
 #[test]
-fn missed_check_is_a_problem() {
+fn missed_check_is_an_error() {
     let api = Transfers::start();
     let proxy = Proxy::builder(&api.upstream)
         .defaults(BY_STAMP)
@@ -511,11 +507,11 @@ fn missed_check_is_a_problem() {
     api.hide_rows(true);
     let route = after_a_check(&proxy, "first");
     assert_eq!(
-        (kinds(&route["problems"]), &route["lost_response"]["kind"]),
+        (failing_kinds(&route), &route["lost_response"]["kind"]),
         (vec!["probe-missed"], &json!("confirms-only"))
     );
 
-    let remedy = route["problems"][0]["remedy"].as_str().unwrap();
+    let remedy = route["findings"][0]["remedy"].as_str().unwrap();
     assert!(remedy.contains("unknown_if"), "{remedy}");
 }
 
@@ -543,21 +539,21 @@ fn probe_is_unchecked_until_a_check_finds_an_operation() {
 }
 
 #[test]
-fn control_that_says_executed_is_a_problem() {
+fn control_that_says_executed_is_an_error() {
     let (_upstream, proxy) = with_constant_lookup(200, "<h1>Welcome</h1>");
     let route = after_a_check(&proxy, "first");
     assert_eq!(
-        (kinds(&route["problems"]), &route["lost_response"]["kind"]),
+        (failing_kinds(&route), &route["lost_response"]["kind"]),
         (vec!["probe-control"], &json!("operator"))
     );
 }
 
 #[test]
-fn third_inconclusive_check_in_a_row_is_a_problem() {
+fn third_inconclusive_check_in_a_row_is_an_error() {
     let (_upstream, proxy) = with_constant_lookup(500, "");
     let checks = || Scrape::fetch(&proxy).sum("oncegate_probe_checks_total");
 
-    assert_eq!(after_a_check(&proxy, "first")["problems"], json!([]));
+    assert_eq!(after_a_check(&proxy, "first")["findings"], json!([]));
 
     // Checks are ten seconds apart.
     let mut keys = 0..;
@@ -566,7 +562,7 @@ fn third_inconclusive_check_in_a_row_is_a_problem() {
             proxy.send(&transfer(&keys.next().unwrap().to_string()));
             checks() == count
         });
-        assert_eq!(kinds(&route(&proxy, "_defaults")["problems"]), expected);
+        assert_eq!(failing_kinds(&route(&proxy, "_defaults")), expected);
     }
 }
 
@@ -586,11 +582,10 @@ fn risky_setting_is_a_warning_and_a_note_of_its_route() {
             .route("name = 'safe'\npath = '/safe'")
             .start();
 
-        let notes = route(&proxy, "pay")["notes"].take();
-        assert_eq!(kinds(&notes), [kind], "{setting}");
-        assert_eq!(route(&proxy, "safe")["notes"], json!([]), "{setting}");
+        let notes = wait_for_findings(&proxy, &[&format!("note {kind}")]);
+        assert_eq!(notes[0]["routes"], json!(["pay"]), "{setting}");
 
-        let message = notes[0]["message"].as_str().unwrap();
+        let message = notes[0]["title"].as_str().unwrap();
         assert_eq!(proxy.wait_event(message)["level"], "WARN");
         let check = run_cli(&["check", proxy.config.file().to_str().unwrap()]);
         assert_eq!(check.code, 0, "{check:?}");
@@ -609,5 +604,5 @@ fn configuration_in_which_every_route_is_off_is_a_warning_and_a_note() {
     let warning = proxy.wait_event("no route enforces or shadows, so nothing is protected");
     assert_eq!(warning["level"], "WARN");
 
-    assert_eq!(kinds(&report::fetch(&proxy)["notes"]), ["all-off"]);
+    assert_eq!(kinds(&report::fetch(&proxy)), ["all-off"]);
 }

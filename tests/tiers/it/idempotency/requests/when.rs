@@ -200,7 +200,7 @@ fn unreadable_request_without_a_key_is_counted_apart_from_readable_ones() {
 
     let pay = report::route(&proxy, "pay");
     assert_eq!(pay["requests"]["without_key"], 3);
-    assert_eq!(pay["notes"][0]["kind"], "undecided-requests");
+    assert_eq!(report::kinds(&pay), ["undecided-requests"]);
 }
 
 #[test]

@@ -1,44 +1,132 @@
-//! Groups and words the recent answers of all routes.
+//! Words the counts of all routes: a fact about each party, the headline, the chart and its rows.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use oncegate_core::idempotency::{WallMillis, policy::Mode};
 
 use super::{
-    traffic::{Traffic, total},
-    wording::duration_text,
+    Instance,
+    checks::{FailedCheck, running_calls},
+    document::{
+        AnswerClass, AnswerRow, Answers, Party, PartyState, Prediction, Repeats, RouteReport,
+        Series, Summary,
+    },
+    findings::Finding,
+    traffic::{Traffic, sum},
+    wording::{Group, duration_text},
 };
 use crate::{
     fault::Cause,
     plural::pluralize,
     proxy::{
-        IdempotencyStatus::{NotExecuted, Replayed, Unprotected},
-        recent::{Answer, Tally},
-        reply::problem::cause,
+        IdempotencyStatus::{Executed, Replayed, Unprotected},
+        cause,
+        observe::{
+            answer::Answer,
+            tally::{RECENT_MINUTES, Tally},
+        },
     },
-    report::{AnswerClass, AnswerRow, Answers, RECENT_MINUTES, Repeats, Series},
+    runtime::shutdown::Phase,
 };
 
-/// The calls to the upstream that have not ended.
-#[derive(Clone, Copy, Default)]
-pub(super) struct Running {
-    pub(super) count: u64,
-    pub(super) is_slow: bool,
+impl Instance<'_> {
+    pub(super) fn summary(&self, findings: &[Finding<'_>], routes: &[RouteReport]) -> Summary {
+        // Each fact is a measurement. None says that all is well, which nobody can know.
+        let requests = total(&self.traffic, |_| true).count();
+        let parties = [
+            (Party::Clients, "Clients", pluralize(requests, "request")),
+            (Party::Oncegate, "oncegate", self.own_fact(routes)),
+            (Party::Store, self.proxy.store.name, self.store_fact()),
+            (Party::Api, "API", self.api_fact()),
+        ];
+        let parties = parties.map(|(party, name, fact)| PartyState {
+            party,
+            name: name.to_owned(),
+            fact,
+        });
+
+        let (running, started_at) = (running_calls(self.proxy), self.proxy.metrics.started_at);
+        let mut answers = summarize(&self.traffic, findings, running.len(), started_at, self.now);
+        for check in &self.checks.failed {
+            if let FailedCheck::SlowCalls { count, .. } = check {
+                answers.headline = format!("{count} still running; {}", answers.headline);
+            }
+        }
+
+        let predictions = routes.iter().filter_map(|route| {
+            Some(Prediction {
+                route: route.name.clone(),
+                text: route.shadow.as_ref()?.prediction()?,
+            })
+        });
+        Summary {
+            parties: parties.into(),
+            answers,
+            predictions: predictions.collect(),
+        }
+    }
+
+    fn own_fact(&self, routes: &[RouteReport]) -> String {
+        if self.proxy.shutdown.phase() > Phase::Running {
+            return "draining".to_owned();
+        }
+
+        // Without any `[[route]]`, `[defaults]` counts even while it is idle.
+        let is_counted = |route: &&RouteReport| route.listed || routes.len() == 1;
+        let modes = routes.iter().filter(is_counted).map(|route| route.mode);
+        let count = |mode| modes.clone().filter(|other| *other == mode).count();
+
+        match (count(Mode::Enforce), count(Mode::Shadow)) {
+            (enforced, 0) => format!("{} enforced", pluralize(enforced, "route")),
+            (0, shadowed) => format!("{} in shadow mode", pluralize(shadowed, "route")),
+            (enforced, shadowed) => {
+                format!("{enforced} of {} routes enforced", enforced + shadowed)
+            }
+        }
+    }
+
+    fn store_fact(&self) -> String {
+        if let Some(ratio) = self.proxy.store.measured_usage() {
+            return format!("{:.0}% full", ratio * 100.0);
+        }
+
+        let stored = total(&self.traffic, |answer| {
+            answer.is(Executed) && !answer.repeat
+        });
+        format!("{} stored", pluralize(stored.count(), "new answer"))
+    }
+
+    fn api_fact(&self) -> String {
+        let successes = total(&self.traffic, Answer::is_new_success);
+        if successes.count() == 0 {
+            return "0 successes".to_owned();
+        }
+        let age = duration_text(self.now.since(successes.last_at));
+        format!("last success {age} ago")
+    }
 }
 
-pub(super) fn summarize(
+fn total(routes: &[Traffic<'_>], is_included: impl Fn(&Answer) -> bool) -> Tally {
+    sum(routes.iter().flat_map(|route| &route.answers), is_included)
+}
+
+fn summarize(
     routes: &[Traffic<'_>],
-    running: Running,
+    findings: &[Finding<'_>],
+    running: usize,
     started_at: WallMillis,
     now: WallMillis,
 ) -> Answers {
     let (mut successes, mut redirects) = (Tally::default(), 0);
     let (mut others, mut unprotected) = (Rows::default(), Rows::default());
-    let mut has_unfinished = running.count > 0;
+    let (mut has_unprotected, mut has_unfinished) = (false, running > 0);
     for route in routes {
         for &(answer, tally) in &route.answers {
             if !is_protected(&answer, route.mode) {
-                unprotected.add(route.route, answer, tally);
+                has_unprotected = true;
+                if !findings.iter().any(|one| one.covers(route, &answer)) {
+                    unprotected.add(route, answer, tally);
+                }
             } else if answer.is_early_repeat() {
                 // A double click is no failure, and its original's answer is counted.
                 has_unfinished = true;
@@ -48,22 +136,19 @@ pub(super) fn summarize(
                     redirects += tally.count();
                 }
             } else {
-                others.add(route.route, answer, tally);
+                others.add(route, answer, tally);
             }
         }
     }
     let (others, unprotected) = (others.into_sorted(now), unprotected.into_sorted(now));
 
     let protected = successes.count() + others.iter().map(|row| row.count).sum::<u64>();
-    let mut headline = match protected {
-        0 if !unprotected.is_empty() => "no request was protected".to_owned(),
+    let headline = match protected {
+        0 if has_unprotected => "no request was protected".to_owned(),
         0 if has_unfinished => "no request with a key has finished".to_owned(),
         0 => "no request had a key".to_owned(),
         _ => successes_text(successes, redirects, protected, now),
     };
-    if running.is_slow {
-        headline = format!("{} still running; {headline}", running.count);
-    }
 
     let period = if Tally::covers(started_at, now) {
         format!("{} since it started", duration_text(now.since(started_at)))
@@ -92,21 +177,16 @@ fn successes_text(successes: Tally, redirects: u64, protected: u64, now: WallMil
     let count = successes.count();
     let answer = match (count - redirects, redirects) {
         (_, 0) => "a 2xx".to_owned(),
-        (0, _) => "a form redirect".to_owned(),
-        (rest, _) => format!("a 2xx ({rest}) or a form redirect ({redirects})"),
+        (0, _) => "a redirect to the next page".to_owned(),
+        (rest, _) => format!("a 2xx ({rest}) or a redirect to the next page ({redirects})"),
     };
 
-    let mut text = format!(
-        "{count} of {} got {answer}",
-        pluralize(protected, "protected request")
-    );
-    if count > 0 {
-        text += &format!(
-            ", the last {} ago",
-            duration_text(now.since(successes.last_at))
-        );
+    let requests = pluralize(protected, "protected request");
+    let age = duration_text(now.since(successes.last_at));
+    match count {
+        0 => format!("0 of {requests} got {answer}"),
+        _ => format!("{count} of {requests} got {answer}, most recently {age} ago"),
     }
-    text
 }
 
 fn repeats(routes: &[Traffic<'_>]) -> Repeats {
@@ -150,28 +230,30 @@ enum Label {
     /// For example, `503 store-unavailable: the store is unreachable`.
     Text(String),
     /// The API's own 4xx answers, which share a row whatever their status.
-    Refusals(Option<Cause>),
+    Refusals { cause: Option<String> },
 }
 
 impl Label {
-    fn of(answer: &Answer) -> Self {
+    fn of(route: &Traffic<'_>, answer: &Answer) -> Self {
         let Some(status) = answer.status.map(u16::from) else {
             return Self::Text("the client left before the answer".to_owned());
         };
 
+        let cause_text = |cause| route.cause_text(cause);
         if answer.is_refusal() {
             let is_shown =
                 |cause: &Cause| *cause == cause::USED_UP_BY_LOOKUP || answer.is(Unprotected);
-            return Self::Refusals(answer.cause.filter(is_shown));
+            let cause = answer.cause.filter(is_shown).map(cause_text);
+            return Self::Refusals { cause };
         }
 
         let name = answer
             .logged_problem()
             .or(answer.logged_outcome())
             .unwrap_or_default();
-        let mut text = match answer.logged_cause() {
+        let mut text = match answer.cause.map(cause_text) {
             // A success is listed only because it was not protected, so only the cause matters.
-            Some(cause) if answer.is_delivered_success() => cause.to_owned(),
+            Some(cause) if answer.is_delivered_success() => cause,
             Some(cause) => format!("{status} {name}: {cause}"),
             None => format!("{status} {name}"),
         };
@@ -182,34 +264,9 @@ impl Label {
     }
 }
 
-/// Returns, for example, `refused by the API (2 with 401 at the login check, 4 with 402)`.
-fn refusals_text(answers: &[(Answer, Tally)], cause: Option<Cause>) -> String {
-    let mut counts: BTreeMap<_, u64> = BTreeMap::new();
-    for (answer, tally) in answers {
-        let place = if answer.is(NotExecuted) {
-            " at the login check"
-        } else {
-            ""
-        };
-        *counts
-            .entry((answer.status.map_or(0, u16::from), place))
-            .or_default() += tally.count();
-    }
-
-    let parts: Vec<_> = counts
-        .iter()
-        .map(|((status, place), count)| format!("{count} with {status}{place}"))
-        .collect();
-    let mut text = format!("refused by the API ({})", parts.join(", "));
-    if let Some(cause) = cause {
-        text += &format!("; {}", cause.phrase);
-    }
-    text
-}
-
 /// The rows of one list.
 #[derive(Default)]
-struct Rows<'a>(BTreeMap<RowKey<'a>, Row>);
+struct Rows<'a>(BTreeMap<RowKey<'a>, Group>);
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct RowKey<'a> {
@@ -219,24 +276,15 @@ struct RowKey<'a> {
     is_own_5xx: bool,
 }
 
-#[derive(Default)]
-struct Row {
-    answers: Vec<(Answer, Tally)>,
-    total: Tally,
-}
-
 impl<'a> Rows<'a> {
-    fn add(&mut self, route: &'a str, answer: Answer, tally: Tally) {
+    fn add(&mut self, route: &Traffic<'a>, answer: Answer, tally: Tally) {
         let key = RowKey {
-            route,
-            label: Label::of(&answer),
+            route: route.route,
+            label: Label::of(route, &answer),
             class: answer.class(),
-            is_own_5xx: answer.is_own_server_error(),
+            is_own_5xx: answer.is_server_error() && answer.problem.is_some(),
         };
-
-        let row = self.0.entry(key).or_default();
-        row.answers.push((answer, tally));
-        row.total += tally;
+        self.0.entry(key).or_default().add(route, &answer, tally);
     }
 
     /// Returns oncegate's own 5xx answers first, and otherwise the largest row first.
@@ -251,7 +299,10 @@ impl<'a> Rows<'a> {
                 class: key.class,
                 text: match key.label {
                     Label::Text(text) => text,
-                    Label::Refusals(cause) => refusals_text(&row.answers, cause),
+                    Label::Refusals { cause } => {
+                        let cause = cause.map_or(String::new(), |cause| format!("; {cause}"));
+                        format!("refused by the API ({}){cause}", row.statuses_text())
+                    }
                 },
                 age: duration_text(now.since(row.total.last_at)),
             })
@@ -265,14 +316,14 @@ mod tests {
     use crate::{
         fault::Fault,
         proxy::{
-            IdempotencyStatus::{Executed, InProgress, Released, Unknown},
-            reply::problem::ProblemType,
-            report::traffic::samples::{NOW, ago, answer, route},
+            IdempotencyStatus::{InProgress, NotExecuted, Released, Unknown},
+            ProblemType,
         },
+        report::traffic::samples::{NOW, ago, answer, route},
     };
 
     fn summary(route: Traffic<'_>) -> Answers {
-        summarize(&[route], Running::default(), ago(3600), NOW)
+        summarize(&[route], &[], 0, ago(3600), NOW)
     }
 
     fn lines(rows: &[AnswerRow]) -> Vec<String> {
@@ -288,7 +339,7 @@ mod tests {
             (870, "14 min since it started"),
             (871, "last 15 minutes"),
         ] {
-            let summary = summarize(&[], Running::default(), ago(uptime), NOW);
+            let summary = summarize(&[], &[], 0, ago(uptime), NOW);
 
             assert_eq!(summary.period, format!("This instance, in the {period}"));
         }
@@ -305,7 +356,8 @@ mod tests {
 
         assert_eq!(
             summary.headline,
-            "8 of 9 protected requests got a 2xx (5) or a form redirect (3), the last 7 min ago"
+            "8 of 9 protected requests got a 2xx (5) or a redirect to the next page (3), most \
+             recently 7 min ago"
         );
     }
 
@@ -350,7 +402,7 @@ mod tests {
             (80, answer(201, Executed), ago(1)),
             (4, answer(402, Executed), ago(390)),
             (1, answer(402, Replayed), ago(60)),
-            (2, answer(401, NotExecuted), ago(500)),
+            (2, answer(401, Released), ago(500)),
             (2, answer(408, Unknown), ago(4)),
             (3, answer(500, Executed), ago(3)),
             (1, down, ago(2)),
@@ -358,7 +410,7 @@ mod tests {
 
         let expected = [
             "1, 503 store-unavailable: no reply, 2 s",
-            "7, refused by the API (2 with 401 at the login check, 5 with 402), 1 min",
+            "7, refused by the API (2 with 401, 5 with 402), 1 min",
             "3, 500 executed, 3 s",
             "2, 408 unknown, 4 s",
         ];

@@ -1,0 +1,385 @@
+//! Words the counts of one route, and what a retry on it gets after no answer from the API.
+
+use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
+
+use http::StatusCode;
+use oncegate_core::{
+    idempotency::{
+        ProbePlan,
+        policy::{Mode, OnUnknown},
+        shadow::FirstOutcome,
+    },
+    routes::Route,
+};
+
+use super::{
+    Instance,
+    document::{
+        AnswerClass::{self, *},
+        AnswerGroup, Card, Count, LostResponse, Recovery, Requests, RouteReport, ShadowCounts,
+    },
+    findings::{Finding, MIN_INCONCLUSIVE},
+    traffic::Traffic,
+};
+use crate::{
+    fault::Cause,
+    proxy::{
+        ProblemType,
+        observe::{
+            answer::Answer,
+            shadow::{Duplicate, ShadowStats},
+            tally::Tally,
+        },
+        protect::probe::verification::{Absence, History},
+    },
+    runtime::boot_time::BootTime,
+    telemetry::timestamp,
+};
+
+impl Instance<'_> {
+    pub(super) fn route_reports(&self, findings: &[Finding<'_>]) -> Vec<RouteReport> {
+        let table = &self.config.routes;
+        let routes = table.routes.iter().chain([&table.defaults]);
+        routes.map(|one| self.route_report(one, findings)).collect()
+    }
+
+    fn route_report(&self, route: &Arc<Route>, findings: &[Finding<'_>]) -> RouteReport {
+        let traffic = &self.traffic[route.index];
+        let observations = self.config.observations(route);
+        let (counts, without_key) = (observations.counts(), observations.without_key());
+
+        let totals = self.config.route_metrics(route).totals();
+        let requests = Requests {
+            executed: totals.executed,
+            server_errors: totals.server_errors,
+            replayed: totals.replayed,
+            released: totals.released,
+            unknown: totals.unknown,
+            cancelled: totals.cancelled,
+            rejected: by_name(&counts.rejected),
+            without_key,
+        };
+        let mode = route.policy.mode;
+        let mut card = match mode {
+            Mode::Enforce => requests.card(&counts.rejected),
+            Mode::Shadow => counts.shadow.card(without_key),
+            Mode::Off => Card::default(),
+        };
+
+        let is_idle = card.counts.is_empty() && card.predictions.is_empty();
+        let lost_response = self.lost_response(route, traffic.mode);
+        let facts = &mut card.facts;
+        if is_idle && traffic.is_unused && traffic.answers.is_empty() {
+            facts.push("this route has had no request".to_owned());
+        }
+        for header in &counts.key_like_headers.0 {
+            facts.push(format!("requests without a key had the header `{header}`"));
+        }
+        // These two are the defaults of their modes.
+        if ![Recovery::Operator, Recovery::Unprotected].contains(&lost_response.kind) {
+            let message = &lost_response.message;
+            facts.push(format!("if the API does not answer: {message}"));
+            facts.extend(lost_response.remedy.clone());
+        }
+
+        let is_active = traffic.mode != Mode::Off && (route.template().is_some() || !is_idle);
+        let is_own =
+            |one: &Finding<'_>| one.party().is_none() && one.routes.contains(traffic.route);
+        RouteReport {
+            name: route.name.to_string(),
+            mode: traffic.mode,
+            listed: is_active || findings.iter().any(is_own),
+            card,
+            recent: traffic.groups(),
+            requests: (mode == Mode::Enforce).then_some(requests),
+            shadow: (mode == Mode::Shadow).then(|| counts.shadow.counts(without_key)),
+            key_like_headers: counts.key_like_headers.0,
+            lost_response,
+        }
+    }
+
+    fn lost_response(&self, route: &Arc<Route>, mode: Mode) -> LostResponse {
+        if mode != Mode::Enforce {
+            return Recovery::Unprotected.says("every retry is forwarded, and may execute again");
+        }
+
+        match &route.policy.unknown {
+            OnUnknown::Hold => Recovery::Operator.says(format!(
+                "an operator decides, and retries get {} until then",
+                route.policy.conflict_status.as_u16()
+            )),
+            OnUnknown::Retry => {
+                Recovery::ExecutesAgain.says("a retry executes again, because unknown = 'retry'")
+            }
+            OnUnknown::Probe(plan) => with_probe(plan, &self.proxy.verifications.history(route)),
+        }
+    }
+}
+
+/// Recovery is *automatic* if the probe's "not executed" lets the retry execute. Otherwise the
+/// probe *only confirms* the operations that did execute.
+fn with_probe(plan: &ProbePlan, history: &History) -> LostResponse {
+    let confirms_only = |cause| {
+        let message = format!("the probe only confirms executions, because {cause}");
+        Recovery::ConfirmsOnly.says(message)
+    };
+
+    let now = BootTime::now();
+    if history.has_failed_control(now) || history.inconclusive_in_a_row >= MIN_INCONCLUSIVE {
+        return Recovery::Operator.says("an operator decides, because the probe fails its checks");
+    }
+    if history.has_missed(now) {
+        return confirms_only("a check has missed");
+    }
+    if plan.verify && !history.has_found {
+        return Recovery::Unchecked
+            .says("the probe is not checked yet, so no retry executes again");
+    }
+
+    match (plan.settle, history.absence) {
+        (None, Absence::NotShown) => {
+            confirms_only("probe.settle is not set, and its control cannot show absence")
+        }
+        (None, Absence::Shown | Absence::Untested) => confirms_only("probe.settle is not set"),
+        (Some(_), Absence::NotShown) => LostResponse {
+            remedy: Some(
+                "set probe.total for a list, or probe.not_executed for a probe by status".into(),
+            ),
+            ..confirms_only("its control cannot show absence")
+        },
+        (Some(_), Absence::Shown) => Recovery::Automatic.says("recovery is automatic"),
+        // A control would have followed the successful verification, so this probe has none.
+        (Some(_), Absence::Untested) if plan.verify => Recovery::Automatic.says(
+            "recovery is automatic if the probe can show absence, which it has no control to test",
+        ),
+        (Some(_), Absence::Untested) => Recovery::Automatic.says(
+            "recovery is automatic, but the probe is never checked, because probe.verify = false",
+        ),
+    }
+}
+
+impl Recovery {
+    fn says(self, message: impl Into<String>) -> LostResponse {
+        LostResponse {
+            kind: self,
+            message: message.into(),
+            remedy: None,
+        }
+    }
+}
+
+impl Traffic<'_> {
+    /// Returns the report's `recent`, with the largest group first.
+    fn groups(&self) -> Vec<AnswerGroup> {
+        // Answers with equal access lines are one group.
+        let mut merged: BTreeMap<Answer, Tally> = BTreeMap::new();
+        for &(mut answer, tally) in &self.answers {
+            answer.cause = answer.logged_cause().map(Cause::no_fault);
+            answer.has_no_caller = false;
+            *merged.entry(answer).or_default() += tally;
+        }
+
+        let mut groups = Vec::from_iter(merged.iter().map(|(answer, tally)| AnswerGroup {
+            status: answer.status.map(u16::from),
+            outcome: answer.logged_outcome().map(str::to_owned),
+            problem: answer.logged_problem().map(str::to_owned),
+            cause: answer.logged_cause().map(str::to_owned),
+            client_closed: answer.client_closed,
+            repeat: answer.repeat,
+            count: tally.count(),
+            last_at: timestamp::rfc3339(tally.last_at),
+            by_minute: tally.by_minute,
+        }));
+        groups.sort_by_key(|group| Reverse(group.count));
+        groups
+    }
+}
+
+impl Requests {
+    fn card(&self, rejected: &BTreeMap<ProblemType, u64>) -> Card {
+        let stored_error = "with a stored server error";
+        let mut counts = vec![
+            row(self.executed, "executed", Executed, None),
+            row(self.server_errors, stored_error, ServerError, None),
+            row(self.replayed, "replayed", Repeat, None),
+            row(self.released, "released", Other, None),
+            row(self.unknown, "unknown", Unknown, None),
+            row(self.cancelled, "cancelled", Other, None),
+            row(self.without_key, "without a key", Unprotected, None),
+        ];
+
+        let mut rejected = Vec::from_iter(rejected);
+        rejected.sort_by_key(|&(problem, _)| <&str>::from(problem));
+        for (problem, &count) in rejected {
+            let label = format!("rejected with {problem}");
+            counts.push(row(count, &label, problem.class(), None));
+        }
+
+        Card {
+            counts: counts.into_iter().flatten().collect(),
+            ..Card::default()
+        }
+    }
+}
+
+impl ShadowStats {
+    fn counts(&self, without_key: u64) -> ShadowCounts {
+        ShadowCounts {
+            would_execute: self.would_execute,
+            would_replay: self.would_replay,
+            would_block: self.would_block,
+            would_reject: by_name(&self.would_reject),
+            without_key,
+            not_observed: self.not_observed,
+            duplicates: by_name(&self.duplicates),
+            repeated_hashes: self.repeated_hashes,
+        }
+    }
+
+    fn card(&self, without_key: u64) -> Card {
+        let counts = [
+            row(without_key, "without a key", Unprotected, None),
+            row(self.not_observed, "not evaluated", Unprotected, None),
+        ];
+
+        let predict = |count, verdict: &str, class, hint| {
+            row(count, &format!("would have been {verdict}"), class, hint)
+        };
+        let (first_use, running) = ("first use of the key", "original still in progress");
+        let mut predictions = vec![
+            predict(self.would_execute, "executed", Executed, Some(first_use)),
+            predict(self.would_replay, "replayed", Repeat, None),
+            predict(self.would_block, "blocked", Repeat, Some(running)),
+        ];
+        for (problem, &count) in &self.would_reject {
+            let verdict = format!("rejected: {problem}");
+            predictions.push(predict(count, &verdict, problem.class(), problem.hint()));
+        }
+
+        let twice = match self.repeated_hashes {
+            0 => "probably executed twice",
+            _ => "probably executed twice, or two intended orders",
+        };
+        let duplicates = self.duplicates.iter().filter_map(|(duplicate, &count)| {
+            if duplicate.has_probably_executed_twice() {
+                row(count, &duplicate.to_string(), ExecutedTwice, Some(twice))
+            } else {
+                row(count, &duplicate.to_string(), Other, None)
+            }
+        });
+
+        Card {
+            counts: counts.into_iter().flatten().collect(),
+            predictions: predictions.into_iter().flatten().collect(),
+            duplicates: duplicates.collect(),
+            facts: Vec::new(),
+        }
+    }
+}
+
+impl ShadowCounts {
+    /// Says what enforcing would have refused, unless no request has been evaluated.
+    pub(super) fn prediction(&self) -> Option<String> {
+        let refused: u64 = self.would_reject.values().sum();
+        let evaluated = self.would_execute + self.would_replay + self.would_block + refused;
+        if evaluated == 0 {
+            return None;
+        }
+
+        let mut reasons = Vec::from_iter(&self.would_reject);
+        reasons.sort_by_key(|(_, count)| Reverse(**count));
+        let reasons = Vec::from_iter(reasons.iter().map(|(problem, _)| problem.as_str()));
+
+        let mut text = format!("would have refused {refused} of {evaluated} since the start");
+        if !reasons.is_empty() {
+            text += &format!(": {}", reasons.join(", "));
+        }
+        if self.not_observed > 0 {
+            text += &format!(" ({} more could not be evaluated)", self.not_observed);
+        }
+        Some(text)
+    }
+}
+
+impl Duplicate {
+    fn has_probably_executed_twice(self) -> bool {
+        let confirms = |status: StatusCode| matches!(status.as_u16(), 200..300 | 302 | 303);
+
+        match self {
+            Self::Answered(FirstOutcome::Completed(first), second) => {
+                // A first request keeps a 307 or 308 only if its route stores that status.
+                let is_stored_redirect = matches!(first.as_u16(), 307 | 308) && second == first;
+                is_stored_redirect || (confirms(first) && confirms(second))
+            }
+            Self::Answered(FirstOutcome::Running | FirstOutcome::Unknown, second) => {
+                confirms(second)
+            }
+            Self::Unanswered(_) | Self::Other => false,
+        }
+    }
+}
+
+#[expect(clippy::wildcard_enum_match_arm, reason = "few types are special")]
+impl ProblemType {
+    fn class(self) -> AnswerClass {
+        let (status, _) = self.status_and_title();
+        match self {
+            Self::OutcomeUnknown => Unknown,
+            Self::InProgress | Self::ResponseNotStored => Repeat,
+            _ if status.is_server_error() => ServerError,
+            _ => Other,
+        }
+    }
+
+    /// Says what the type means for somebody who is about to enforce.
+    fn hint(self) -> Option<&'static str> {
+        Some(match self {
+            Self::KeyReused => "same key, different request",
+            Self::KeyMissing => "key.required; for a browser's form, see docs/guides/html-forms.md",
+            Self::CallerUnknown => "no credential listed in `scope`, or an invalid token",
+            Self::CallerChanged => "key first used with a different credential or tenant header",
+            Self::OutcomeUnknown => "the original may or may not have executed",
+            Self::RequestTooLarge => "max_request_body",
+            _ => return None,
+        })
+    }
+}
+
+/// Returns `None` for a count of zero.
+fn row(count: u64, label: &str, class: AnswerClass, hint: Option<&str>) -> Option<Count> {
+    (count > 0).then(|| Count {
+        count,
+        label: label.to_owned(),
+        class,
+        hint: hint.map(str::to_owned),
+    })
+}
+
+/// Converts the keys of `counts` for JSON.
+fn by_name(counts: &BTreeMap<impl ToString, u64>) -> BTreeMap<String, u64> {
+    counts
+        .iter()
+        .map(|(key, count)| (key.to_string(), *count))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prediction_starts_with_the_most_frequent_reason() {
+        let stats = ShadowStats {
+            would_execute: 1,
+            would_reject: [(ProblemType::KeyMissing, 2), (ProblemType::KeyReused, 7)].into(),
+            not_observed: 5,
+            ..ShadowStats::default()
+        };
+
+        assert_eq!(
+            stats.counts(0).prediction().unwrap(),
+            "would have refused 9 of 10 since the start: key-reused, key-missing (5 more could \
+             not be evaluated)"
+        );
+    }
+}

@@ -1,0 +1,507 @@
+//! Puts the findings into words.
+//!
+//! A remedy must be safe on a system in use: none may lose records, or send requests past oncegate.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use oncegate_core::idempotency::{
+    RouteName, WallMillis, policy::response_conditions::ReleaseCause,
+};
+
+use super::{
+    checks::FailedCheck,
+    document::{FindingReport, Severity},
+    evidence::Evidence,
+    findings::{Finding, Kind},
+    traffic::Traffic,
+};
+use crate::{
+    fault::{Cause, Fault},
+    plural::pluralize,
+    proxy::{
+        IdempotencyStatus::NotExecuted,
+        cause::USED_UP_BY_LOOKUP,
+        observe::{
+            answer::Answer,
+            route::{DUPLICATE_REMEDY, FieldCount},
+            tally::Tally,
+        },
+    },
+    runtime::descriptors,
+    telemetry::timestamp,
+};
+
+/// `oncegate check` gives these two texts as a warning.
+pub(crate) const ALL_OFF: &str = "no route enforces or shadows, so nothing is protected";
+pub(crate) const ALL_OFF_REMEDY: &str =
+    "set `mode` to `enforce` or `shadow` in `[defaults]` or a `[[route]]`";
+
+impl Finding<'_> {
+    pub(super) fn report(&self, now: WallMillis) -> FindingReport {
+        let remedy = self.kind.remedy().filter(|_| !self.has_ended());
+
+        FindingReport {
+            kind: self.name().to_owned(),
+            severity: self.severity,
+            party: self.party(),
+            routes: self.routes.iter().map(ToString::to_string).collect(),
+            has_ended: self.has_ended(),
+            fails_check: self.fails_check(),
+            title: self.kind.title(),
+            details: self.details(now),
+            remedy: remedy.map(str::to_owned),
+        }
+    }
+
+    fn details(&self, now: WallMillis) -> Vec<String> {
+        if let Kind::Fault(fault, evidence) = &self.kind {
+            self.fault_details(*fault, evidence, now)
+        } else if let Kind::ApiRefusing(routes) = &self.kind {
+            self.refusal_details(routes, now)
+        } else {
+            Vec::new()
+        }
+    }
+
+    fn fault_details(&self, fault: Fault, evidence: &Evidence<'_>, now: WallMillis) -> Vec<String> {
+        let mut details = Vec::from_iter(evidence.check.and_then(FailedCheck::text));
+        if is_general(fault) && !self.has_ended() {
+            let causes = evidence.causes.iter();
+            let phrases = causes.filter_map(|&(route, cause)| Some(route.cause_text(cause?)));
+            details.extend(BTreeSet::from_iter(phrases));
+            details.dedup();
+        }
+
+        let effect = if fault == Fault::Unrouted {
+            "forwarded unprotected"
+        } else if evidence.answers.count() == 0 {
+            "not evaluated in shadow mode"
+        } else if evidence.may_have_executed {
+            "affected"
+        } else {
+            "not executed"
+        };
+        details.extend(self.requests_text(evidence.requests(), effect, now));
+        details.extend(self.requests_text(evidence.replays, "given a replay of the error", now));
+
+        if !evidence.unused_routes.is_empty() && !self.has_ended() {
+            let routes = evidence.unused_routes.join("`, `");
+            details.push(format!("no request has matched `{routes}`"));
+        }
+        if self.fails_check() && self.severity != Severity::Error {
+            details.push("`--check` fails for a few more minutes".to_owned());
+        }
+        details
+    }
+
+    fn refusal_details(&self, routes: &[&Traffic<'_>], now: WallMillis) -> Vec<String> {
+        let (mut refusals, mut hint) = (Group::default(), None);
+        for route in routes {
+            for (answer, tally) in route.relevant().filter(|(one, _)| one.is_general_refusal()) {
+                refusals.add(route, answer, *tally);
+                if answer.cause == Some(USED_UP_BY_LOOKUP) {
+                    hint = Some(route.cause_text(USED_UP_BY_LOOKUP));
+                }
+            }
+        }
+
+        let effect = format!("refused ({})", refusals.statuses_text());
+        let requests = self.requests_text(refusals.total, &effect, now);
+        requests.into_iter().chain(hint).collect()
+    }
+
+    /// Returns, for example, `7 requests on 3 routes were not executed, most recently 2 s ago`.
+    fn requests_text(&self, tally: Tally, effect: &str, now: WallMillis) -> Option<String> {
+        let routes = match Vec::from_iter(self.routes.iter().copied())[..] {
+            _ if matches!(self.kind, Kind::Fault(Fault::Unrouted, _)) => String::new(),
+            [RouteName::DEFAULTS] => String::new(),
+            [route] => format!(" on `{route}`"),
+            _ => format!(" on {} routes", self.routes.len()),
+        };
+        let age = duration_text(now.since(tally.last_at));
+
+        Some(match tally.count() {
+            0 => return None,
+            1 => format!("1 request{routes} was {effect} {age} ago"),
+            count => format!("{count} requests{routes} were {effect}, most recently {age} ago"),
+        })
+    }
+}
+
+impl Kind<'_> {
+    fn title(&self) -> String {
+        let counted = |count: &u64, text| format!("{} {text}", pluralize(count, "request"));
+        let missing = |setting, field, count: &FieldCount| {
+            let total = count.succeeded + count.doubtful;
+            format!("none of {total} successful requests could supply the {setting} `{field}`")
+        };
+
+        match self {
+            Self::Fault(fault, evidence) => fault_title(*fault, evidence),
+            Self::ApiRefusing(_) => "has refused the latest requests".to_owned(),
+            Self::DataLoss { detected_at } => {
+                let time = timestamp::rfc3339_seconds(*detected_at);
+                format!("was found to have lost records at {time}")
+            }
+            Self::Bypassed(count) => counted(count, "bypassed the store in the last 24 hours"),
+            Self::Unresolved(count) => pluralize(count, "unknown outcome") + " to resolve",
+            Self::LongUnresolved(unknown) => {
+                let bound = if unknown.is_complete { "" } else { "at least " };
+                let outcomes = match unknown.totals.count {
+                    1 => "1 outcome is".to_owned(),
+                    count => format!("{count} outcomes are"),
+                };
+                let seconds = unknown.totals.oldest_age.as_secs();
+                let age = humantime::format_duration(Duration::from_secs(seconds));
+                format!("{bound}{outcomes} unknown, and the oldest is {age} old")
+            }
+            Self::HealthCheck(result) => result.to_string(),
+            Self::StoreNotDurable(risk) => risk.clone(),
+            Self::AllOff => ALL_OFF.to_owned(),
+            Self::UnparsableRequests(count) => {
+                counted(count, "could not be parsed, and did not reach the API")
+            }
+
+            Self::Risk(risk) => risk.to_string(),
+            Self::ShadowDuplicates { count, .. } => {
+                counted(count, "repeated an earlier one and reached the API")
+            }
+            Self::SuspectedDuplicates(count) => counted(
+                count,
+                "may have executed again with the same key, under another credential",
+            ),
+            Self::UndecidedRequests(count) => counted(
+                count,
+                "without a key had a `when` field that could not be read",
+            ),
+            Self::UnprotectedMethod(methods) => format!(
+                "requests had a key, but a method that was not protected: {}",
+                methods.join(", ")
+            ),
+            Self::ReferenceMissing(field, count) => missing("reference", field, count),
+            Self::StampMissing(field, count) => missing("stamp", field, count),
+            Self::ProbeMissed => "in the last hour, a check of the probe missed an operation that \
+                 had just executed"
+                .to_owned(),
+            Self::ProbeControl => "in the last hour, the probe's control said \"executed\" for an \
+                 operation that does not exist"
+                .to_owned(),
+            Self::ProbeInconclusive(count) => {
+                format!("the last {count} checks of the probe were inconclusive")
+            }
+            Self::ReleasedButExecuted(cause) => format!(
+                "{cause} released the key of an operation that had executed, so a retry executes \
+                 again"
+            ),
+        }
+    }
+
+    fn remedy(&self) -> Option<&str> {
+        Some(match self {
+            Self::Fault(fault, _) => fault_remedy(*fault),
+            // A scanner can cause this, and the API is then right to refuse.
+            Self::ApiRefusing(_) => return None,
+            Self::DataLoss { .. } => {
+                "retries of earlier requests execute again, so check the API for duplicates"
+            }
+            Self::Bypassed(_) => "those left no record, so check the API for duplicates",
+            Self::Unresolved(_) | Self::LongUnresolved(_) => {
+                "use the console or `oncegate keys` (docs/guides/unknown-outcomes.md)"
+            }
+            Self::HealthCheck(result) => result.answer.remedy(),
+            Self::StoreNotDurable(_) => "correct this before you go live",
+            Self::AllOff => ALL_OFF_REMEDY,
+            Self::UnparsableRequests(_) => {
+                "the log has the causes and clients (docs/reference/http.md#unparsable-requests)"
+            }
+
+            Self::Risk(risk) => risk.remedy(),
+            Self::ShadowDuplicates { has_hashes, .. } if *has_hashes => {
+                "identical requests may also be two intended orders, of which enforcing would make \
+                 one; check the API first (docs/guides/html-forms.md)"
+            }
+            Self::ShadowDuplicates { .. } => {
+                "check the API for duplicates, and set mode = 'enforce' \
+                 (docs/guides/shadow-rollout.md)"
+            }
+            Self::SuspectedDuplicates(_) => DUPLICATE_REMEDY,
+            Self::UndecidedRequests(_) => {
+                "these were forwarded unprotected; with a key, an enforcing route would reject them"
+            }
+            Self::UnprotectedMethod(_) => "if those need protection, add the method to `methods`",
+            Self::ReferenceMissing(..) | Self::StampMissing(..) => {
+                "correct the setting, and try it on a real request with `oncegate explain`"
+            }
+            Self::ProbeMissed => {
+                "if the API reports failures inside a 2xx, also in `result` or `data`, list them \
+                 in outcome.unknown_if; otherwise correct probe.path and probe.match, and use a \
+                 query that reads committed rows"
+            }
+            Self::ProbeControl => {
+                "correct probe.path, or set probe.match so that the body decides instead of the \
+                 status"
+            }
+            Self::ProbeInconclusive(_) => {
+                "find the cause in the log, under \"check of the probe was inconclusive\", and \
+                 correct the probe"
+            }
+            Self::ReleasedButExecuted(cause) => match cause {
+                ReleaseCause::Status(_) => "list that status in outcome.unknown or outcome.store",
+                ReleaseCause::Condition(_) => "move that condition to outcome.unknown_if",
+            },
+        })
+    }
+}
+
+/// Returns the words that follow the name of the fault's party.
+fn fault_title(fault: Fault, evidence: &Evidence<'_>) -> String {
+    let causes = evidence.causes.iter();
+    let lookups = BTreeSet::from_iter(causes.map(|&(route, cause)| route.lookup_text(cause)));
+    let lookup = Vec::from_iter(lookups).join(" or ");
+
+    let tense = |present, past| if evidence.has_stopped { past } else { present };
+    let (was, are) = (tense("", "was "), tense("are", "were"));
+    let (answers, gets) = (tense("answers", "answered"), tense("gets", "got"));
+    let (fails, finds) = (tense("fails", "failed"), tense("finds", "found"));
+
+    match fault {
+        Fault::KeyMissing => format!("requests without a key {are} refused"),
+        Fault::KeyReused => format!("keys {are} reused for other requests"),
+        Fault::CallerUnknown => format!("requests without a login {are} refused"),
+        Fault::CallerChanged => format!("retries with another credential {are} refused"),
+        Fault::InvalidRequest => format!("invalid requests {are} refused"),
+        Fault::RequestTooLarge => format!("requests {are} too large"),
+        Fault::UploadStalled => format!("uploads {are} too slow"),
+        Fault::TooManyNewKeys => format!("new keys {are} sent too quickly"),
+
+        Fault::Unrouted => {
+            let protects = tense("protects", "protected");
+            format!("requests had a key, and no route {protects} their path")
+        }
+        Fault::LookupMisconfigured(status) if status.is_success() => {
+            format!("{finds} no ID in the response to {lookup}")
+        }
+        Fault::LookupMisconfigured(status) => {
+            format!("{gets} a {} for {lookup}", status.as_str())
+        }
+        Fault::WrongEncryptionKey => format!("{fails} to decrypt records"),
+        Fault::Loop => format!("{gets} its own requests back"),
+        Fault::OutOfMemory => format!("{was}out of memory for bodies"),
+        Fault::OutOfDescriptors => "ran out of file descriptors".to_owned(),
+        Fault::Interrupted => format!("executions {are} interrupted"),
+
+        Fault::StoreUnreachable | Fault::ApiUnreachable => format!("{was}unreachable"),
+        Fault::StoreSlow | Fault::ApiSlow => format!("{was}slow to answer"),
+        Fault::StoreFilling => format!("{was}filling up"),
+        Fault::StoreFull => format!("{was}full"),
+        Fault::StoreSuspended => format!("new keys {are} suspended"),
+        Fault::StoreError => format!("{fails} to read or write records"),
+        Fault::Unrecorded => format!("{fails} to store outcomes in time"),
+
+        Fault::ResponseLost => format!("{fails} to finish its answers"),
+        Fault::StoredServerError(status) => {
+            format!("{answers} {}, and these are stored", status.as_str())
+        }
+        Fault::ServerError(status) => format!("{answers} {}", status.as_str()),
+        Fault::LookupFailed(status) => format!("{answers} {} to {lookup}", status.as_str()),
+        Fault::LookupUnanswered => format!("{fails} to answer {lookup}"),
+        Fault::NoSigningKeys => format!("its JWT keys {are} unavailable"),
+    }
+}
+
+/// Returns whether the title covers several causes, so that the log's phrase adds to it.
+fn is_general(fault: Fault) -> bool {
+    matches!(
+        fault,
+        Fault::CallerUnknown
+            | Fault::InvalidRequest
+            | Fault::Interrupted
+            | Fault::StoreSlow
+            | Fault::StoreSuspended
+            | Fault::StoreError
+            | Fault::ApiSlow
+            | Fault::ResponseLost
+    )
+}
+
+fn fault_remedy(fault: Fault) -> &'static str {
+    match fault {
+        Fault::KeyMissing => {
+            "have them send a key where `key.sources` reads it (docs/guides/write-a-client.md)"
+        }
+        Fault::KeyReused => {
+            "have them make one key for each operation, and repeat its request unchanged"
+        }
+        Fault::CallerUnknown => {
+            "if these users are logged in, see docs/troubleshooting.md#caller-unknown"
+        }
+        Fault::CallerChanged => "see docs/troubleshooting.md#caller-changed",
+        Fault::InvalidRequest | Fault::UploadStalled => "find these clients in the access log",
+        Fault::RequestTooLarge => "if these requests are legitimate, raise `max_request_body`",
+        Fault::TooManyNewKeys => {
+            "if this traffic is legitimate, raise `limits.new_keys_per_caller`"
+        }
+
+        Fault::Unrouted => {
+            "check each route's `path` and `methods`; if paths have no secrets, \
+             `log.path = true` logs them"
+        }
+        Fault::LookupMisconfigured(status) if status.is_success() => {
+            "in oncegate's file, correct `forward_auth.identity`; on a route that has records, \
+             read docs/guides/configuration-changes.md first"
+        }
+        Fault::LookupMisconfigured(_) => {
+            "in oncegate's file, correct the path of `forward_auth.request` or `replay.authorize`; \
+             on a route that has records, read docs/guides/configuration-changes.md first"
+        }
+        Fault::WrongEncryptionKey => {
+            "give every instance the same keys, including the old ones (docs/guides/encryption.md)"
+        }
+        Fault::Loop => "make `upstream.url` lead to the API, and not back to oncegate",
+        Fault::OutOfMemory => {
+            "raise `limits.body_memory` if there is memory to spare (docs/reference/limits.md)"
+        }
+        Fault::OutOfDescriptors => descriptors::REMEDY,
+        Fault::Interrupted => "see oncegate's log, and resolve the unknown outcomes",
+
+        Fault::StoreUnreachable => {
+            "see the store's log, and run `oncegate doctor`; it must come back with its data"
+        }
+        Fault::StoreSlow | Fault::Unrecorded => {
+            "check the store's disk and load, and run `oncegate doctor`"
+        }
+        Fault::StoreFilling | Fault::StoreFull => {
+            "for Redis, raise `maxmemory` with `CONFIG SET` and in its configuration; otherwise, \
+             raise `store.max_size` or add disk space"
+        }
+        Fault::StoreSuspended | Fault::StoreError => {
+            "run `oncegate doctor`, and see docs/troubleshooting.md#store-unavailable"
+        }
+
+        Fault::ApiUnreachable => {
+            "see the API's log, or run `oncegate doctor` to test `upstream.url`"
+        }
+        Fault::ApiSlow => "find out what the API waits for, such as its database",
+        Fault::StoredServerError(_) => {
+            "see the API's log; retries get the same error until you clear the records that \
+             `oncegate keys list --state completed --status 5xx` shows \
+             (docs/guides/unknown-outcomes.md)"
+        }
+        Fault::ResponseLost | Fault::ServerError(_) => "see the API's log",
+        Fault::LookupFailed(_) | Fault::LookupUnanswered => {
+            "see the API's log for this endpoint, which tells oncegate who the caller is"
+        }
+        Fault::NoSigningKeys => "check the server behind `jwt.jwks`; oncegate's log has the error",
+    }
+}
+
+impl FailedCheck {
+    fn text(&self) -> Option<String> {
+        Some(match self {
+            Self::Readiness(_) => return None,
+            Self::Suspended(reason) => reason.logged_cause().phrase.to_owned(),
+            Self::StoreUsage { ratio } => format!(
+                "it is {:.0}% full, and new keys will be refused before it reaches its limit",
+                ratio * 100.0
+            ),
+            Self::Descriptors { age } => format!(
+                "it could not accept or open connections {} ago, and its limit is {}",
+                duration_text(*age),
+                descriptors::limit().map_or("that of the system".to_owned(), |max| max.to_string())
+            ),
+            Self::ApiConnection => "the latest attempt to connect to the API failed".to_owned(),
+            Self::ApiDown {
+                result, waiters, ..
+            } => {
+                let result = result.as_ref();
+                let cause = result.map_or("the API is down".to_owned(), ToString::to_string);
+                match waiters {
+                    0 => cause,
+                    _ => format!("{cause}; {} waiting", pluralize(waiters, "request")),
+                }
+            }
+            Self::ApiWasDown { age } => {
+                format!("its health check failed until {} ago", duration_text(*age))
+            }
+            Self::SlowCalls {
+                count,
+                oldest,
+                waiters,
+            } => {
+                let age = duration_text(*oldest);
+                let running = match count {
+                    1 => format!("1 request has been running at the API for {age}"),
+                    _ => format!("{count} requests are running at the API, the oldest for {age}"),
+                };
+                match waiters {
+                    0 => running,
+                    _ => format!("{running}; {waiters} more waiting"),
+                }
+            }
+        })
+    }
+}
+
+impl Traffic<'_> {
+    /// Names the lookup that `cause` is about, such as `GET /me`. Its query may contain a secret.
+    fn lookup_text(&self, cause: Option<Cause>) -> String {
+        let is_for_replay = cause.is_some_and(|cause| cause.phrase.contains("`replay.authorize`"));
+        let request = match &self.policy.scope.forward_auth {
+            Some(forward_auth) if !is_for_replay => Some(&forward_auth.request),
+            Some(_) | None => self.policy.replay.authorize.as_ref(),
+        };
+
+        match request {
+            Some(request) => format!("`{} {}`", request.method, request.target.path()),
+            None => "a lookup that a reload has removed".to_owned(),
+        }
+    }
+
+    /// Returns the access log's phrase, with the configured lookup in place of its setting.
+    pub(super) fn cause_text(&self, cause: Cause) -> String {
+        let lookup = self.lookup_text(Some(cause));
+        let response = format!("the response to {lookup}");
+
+        cause
+            .phrase
+            .replace("the forward-auth request", &lookup)
+            .replace("the forward-auth lookup", &lookup)
+            .replace("the forward-auth response", &response)
+            .replace("the `replay.authorize` request", &lookup)
+    }
+}
+
+/// Answers that are shown as one line.
+#[derive(Default)]
+pub(super) struct Group {
+    pub(super) total: Tally,
+    by_status: BTreeMap<String, u64>,
+}
+
+impl Group {
+    pub(super) fn add(&mut self, route: &Traffic<'_>, answer: &Answer, tally: Tally) {
+        let mut status = answer.status.map_or(0, u16::from).to_string();
+        if answer.is(NotExecuted) {
+            status += &format!(" from {}", route.lookup_text(answer.cause));
+        }
+
+        *self.by_status.entry(status).or_default() += tally.count();
+        self.total += tally;
+    }
+
+    /// Returns, for example, `2 with 401 from GET /me, 4 with 402`.
+    pub(super) fn statuses_text(&self) -> String {
+        let counts = self.by_status.iter();
+        Vec::from_iter(counts.map(|(status, count)| format!("{count} with {status}"))).join(", ")
+    }
+}
+
+pub(super) fn duration_text(duration: Duration) -> String {
+    match duration.as_secs().max(1) {
+        seconds @ ..60 => format!("{seconds} s"),
+        seconds => format!("{} min", seconds / 60),
+    }
+}
