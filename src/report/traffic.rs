@@ -85,11 +85,15 @@ impl<'a> Traffic<'a> {
     /// This is the only rule by which answers cause an error. It compares failures with successes
     /// alone, so that a flood of refused requests can neither raise nor hide the error.
     pub(super) fn is_failing(&self) -> bool {
-        let is_success = |answer: &Answer| answer.is_success() && !answer.has_no_caller;
-        let successes = sum(&self.answers, is_success).within(FAILING_MINUTES);
-        let failures = sum(&self.answers, Answer::is_failure).within(FAILING_MINUTES);
+        let holds_among = |is_included: fn(&Answer) -> bool| {
+            let answers = self.answers.iter().filter(|(one, _)| is_included(one));
+            let successes = sum(answers.clone(), Answer::is_success).within(FAILING_MINUTES);
+            let failures = sum(answers, Answer::is_failure).within(FAILING_MINUTES);
+            failures >= MIN_ANSWERS && failures * FREQUENT_ONE_IN >= failures + successes
+        };
 
-        failures >= MIN_ANSWERS && failures * FREQUENT_ONE_IN >= failures + successes
+        // Anyone can get unprotected successes, so those must not hide failed protected requests.
+        holds_among(|answer| !answer.has_no_caller) || holds_among(|answer| !answer.is(Unprotected))
     }
 
     /// Returns whether the API keeps refusing requests, while none succeeds.
