@@ -79,7 +79,9 @@ pub(crate) fn samples(proxy: &Proxy) -> Vec<Sample> {
         let gauge = Sample::gauge("oncegate_requests_failing", help, is_failing);
 
         let help = "Requests whose 5xx counts towards oncegate_requests_failing";
-        let failures = config.recent_answers(route).total(Answer::is_failure);
+        let undelivered = &config.observations(route).undelivered;
+        let failures = config.recent_answers(route).total(Answer::is_failure)
+            + undelivered.total(Answer::is_failure);
         let counter = Sample::counter("oncegate_failed_requests", help, failures as f64);
 
         samples.extend([gauge, counter].map(|sample| sample.with_label("route", traffic.route)));

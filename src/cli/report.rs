@@ -188,7 +188,7 @@ fn rows_text(title: &str, rows: &[AnswerRow]) -> String {
     for row in rows {
         let route = row.route.escape_debug().to_string();
         text += &format!(
-            "{:>6}  {route:route_width$}  {:text_width$}  last {} ago\n",
+            "{:>6}  {route:route_width$}  {:text_width$}  {} ago\n",
             row.count, row.text, row.age
         );
     }

@@ -132,6 +132,13 @@ impl<'a> Evidence<'a> {
             _ if self.answers.count() == 0 => sum(evaluations, Result::is_ok).last_at >= last_at,
             // A check fails for as long as these affect clients, so no success is needed.
             Fault::ApiUnreachable | Fault::StoreUnreachable | Fault::StoreSuspended => true,
+            // One endpoint of the API can be broken while the others work.
+            Fault::StoredServerError(_) | Fault::ServerError(_) | Fault::ResponseLost
+                if self.fails_route =>
+            {
+                let mut failing = self.routes().filter(|route| route.is_failing());
+                failing.all(|route| route.has_recovered_from(fault))
+            }
             _ => sum(answers, is_clean).last_at >= last_at,
         }
     }
@@ -220,12 +227,24 @@ mod tests {
     }
 
     #[test]
+    fn success_on_another_route_does_not_end_an_error() {
+        let broken = route(&[(20, answer(500, Executed), ago(20))]);
+        let working = route(&[
+            (1, answer(500, Executed), ago(30)),
+            (1, answer(201, Executed), ago(1)),
+        ]);
+
+        assert_eq!(severities(&[broken, working]), [Error]);
+    }
+
+    #[test]
     fn strangers_can_neither_hide_nor_end_an_outage() {
         for flood in [
             refusal(400, ProblemType::KeyMissing),
             answer(401, NotExecuted),
             answer(401, Released),
             answer(200, Unprotected),
+            answer(201, Replayed),
         ] {
             let routes = [route(&[
                 (6, answer(500, Executed), ago(20)),

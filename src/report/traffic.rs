@@ -43,6 +43,8 @@ pub(super) struct Traffic<'a> {
     /// Whether this is a `[[route]]` that is not off, and that no request has matched.
     pub(super) is_unused: bool,
     pub(super) answers: Vec<(Answer, Tally)>,
+    /// The API's responses to requests that `answers` has as abandoned.
+    pub(super) undelivered: Vec<(Answer, Tally)>,
     /// The requests that shadow mode has evaluated, and those that it has skipped for some cause.
     pub(super) evaluations: Vec<(Result<(), Cause>, Tally)>,
 }
@@ -66,6 +68,7 @@ impl<'a> Traffic<'a> {
                 && route.policy.mode != Mode::Off
                 && !config.has_matched(route),
             answers: config.recent_answers(route).read(now),
+            undelivered: config.observations(route).undelivered.read(now),
             evaluations: config.observations(route).evaluations.read(now),
         };
         config.routes.all().map(read).collect()
@@ -77,23 +80,33 @@ impl<'a> Traffic<'a> {
         !answer.has_no_caller && (self.mode == Mode::Shadow || !answer.is_forwarded_as_configured())
     }
 
+    fn all(&self) -> impl Iterator<Item = &(Answer, Tally)> + Clone {
+        self.answers.iter().chain(&self.undelivered)
+    }
+
     pub(super) fn relevant(&self) -> impl Iterator<Item = &(Answer, Tally)> {
-        let answers = self.answers.iter();
-        answers.filter(|(answer, _)| self.is_relevant(answer))
+        self.all().filter(|(answer, _)| self.is_relevant(answer))
     }
 
     /// This is the only rule by which answers cause an error. It compares failures with successes
     /// alone, so that a flood of refused requests can neither raise nor hide the error.
     pub(super) fn is_failing(&self) -> bool {
         let holds_among = |is_included: fn(&Answer) -> bool| {
-            let answers = self.answers.iter().filter(|(one, _)| is_included(one));
+            let answers = self.all().filter(|(one, _)| is_included(one));
             let successes = sum(answers.clone(), Answer::is_success).within(FAILING_MINUTES);
             let failures = sum(answers, Answer::is_failure).within(FAILING_MINUTES);
             failures >= MIN_ANSWERS && failures * FREQUENT_ONE_IN >= failures + successes
         };
 
-        // Anyone can get unprotected successes, so those must not hide failed protected requests.
-        holds_among(|answer| !answer.has_no_caller) || holds_among(|answer| !answer.is(Unprotected))
+        // Replays and unprotected requests can succeed while every new operation fails.
+        holds_among(|answer| !answer.has_no_caller)
+            || holds_among(|answer| !answer.is(Unprotected) && !answer.repeat)
+    }
+
+    /// Returns whether a new request has succeeded since the route last had `fault`.
+    pub(super) fn has_recovered_from(&self, fault: Fault) -> bool {
+        let failed = sum(self.relevant(), |answer| answer.fault() == Some(fault));
+        sum(self.relevant(), Answer::is_new_success).last_at >= failed.last_at
     }
 
     /// Returns whether the API keeps refusing requests, while none succeeds.
@@ -351,6 +364,7 @@ pub(super) mod samples {
             mode: Mode::Enforce,
             is_unused: false,
             answers: answers.collect(),
+            undelivered: Vec::new(),
             evaluations: Vec::new(),
         }
     }

@@ -133,7 +133,7 @@ impl Finding<'_> {
 
 impl Kind<'_> {
     fn title(&self) -> String {
-        let counted = |count: &u64, text| format!("{} {text}", pluralize(count, "request"));
+        let requests = |count: &u64, text| format!("{} {text}", pluralize(count, "request"));
         let missing = |setting, field, count: &FieldCount| {
             let total = count.succeeded + count.doubtful;
             format!("none of {total} successful requests could supply the {setting} `{field}`")
@@ -146,7 +146,7 @@ impl Kind<'_> {
                 let time = timestamp::rfc3339_seconds(*detected_at);
                 format!("was found to have lost records at {time}")
             }
-            Self::Bypassed(count) => counted(count, "bypassed the store in the last 24 hours"),
+            Self::Bypassed(count) => requests(count, "bypassed the store in the last 24 hours"),
             Self::Unresolved(count) => pluralize(count, "unknown outcome") + " to resolve",
             Self::LongUnresolved(unknown) => {
                 let bound = if unknown.is_complete { "" } else { "at least " };
@@ -162,18 +162,18 @@ impl Kind<'_> {
             Self::StoreNotDurable(risk) => risk.clone(),
             Self::AllOff => ALL_OFF.to_owned(),
             Self::UnparsableRequests(count) => {
-                counted(count, "could not be parsed, and did not reach the API")
+                requests(count, "could not be parsed, and did not reach the API")
             }
 
             Self::Risk(risk) => risk.to_string(),
             Self::ShadowDuplicates { count, .. } => {
-                counted(count, "repeated an earlier one and reached the API")
+                requests(count, "repeated an earlier one and reached the API")
             }
-            Self::SuspectedDuplicates(count) => counted(
+            Self::SuspectedDuplicates(count) => requests(
                 count,
                 "may have executed again with the same key, under another credential",
             ),
-            Self::UndecidedRequests(count) => counted(
+            Self::UndecidedRequests(count) => requests(
                 count,
                 "without a key had a `when` field that could not be read",
             ),

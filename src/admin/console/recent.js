@@ -52,7 +52,7 @@ function answerList(title, rows) {
       element("strong", {}, row.count.toLocaleString()),
       element("span", {}, routeLabel(row.route)),
       element("span", {}, ...withCode(row.text)),
-      element("span", { class: "muted" }, `last ${row.age} ago`),
+      element("span", { class: "muted" }, `${row.age} ago`),
     ),
   );
   return [element("h3", {}, title), element("ul", { class: "answers", "data-key": title }, ...items)];

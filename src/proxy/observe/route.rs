@@ -17,7 +17,7 @@ use oncegate_core::{
 };
 use parking_lot::Mutex;
 
-use super::{shadow::ShadowStats, tally::Counters};
+use super::{answer::Answer, shadow::ShadowStats, tally::Counters};
 use crate::{
     fault::Cause,
     proxy::{ProblemType, request::is_key_like},
@@ -37,6 +37,8 @@ pub(crate) struct RouteObservations {
     state: Mutex<RouteCounts>,
     /// The requests that shadow mode has evaluated, and those that it has skipped for some cause.
     pub(crate) evaluations: Counters<Result<(), Cause>>,
+    /// The API's responses to requests that had already been counted as abandoned.
+    pub(crate) undelivered: Counters<Answer>,
     duplicate_warnings: LogLimiter<60>,
 }
 

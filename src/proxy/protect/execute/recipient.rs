@@ -25,10 +25,11 @@ use crate::{
         access_log::Timings,
         body::Body,
         error::ProxyError,
+        observe::answer::Answer,
         reply::{self, IdempotencyStatus, Reply, Trailers},
     },
     runtime::memory_budget::with_guard,
-    telemetry::metrics,
+    telemetry::{metrics, timestamp},
 };
 
 pub(super) struct ClientAnswer {
@@ -100,10 +101,15 @@ impl Execution {
         // The reply is built even if nobody receives it, because that also logs a truncation.
         let result = self.build_reply(result, recipient.sent_bytes(), status, running);
 
-        // A failed send is ignored. It means that no client is waiting for the value any more.
+        // A failed send means that no client is waiting for the value any more.
         match recipient {
             Recipient::Waiting(sender) => {
-                let _ = sender.send(ClientAnswer { result, timings });
+                let sent = sender.send(ClientAnswer { result, timings });
+                if let Err(answer) = sent
+                    && let Ok(Executed::Reply(reply)) = answer.result
+                {
+                    self.count_undelivered(&reply);
+                }
             }
             Recipient::AwaitingTail { tail_sender, .. } => {
                 // The early head said `Idempotency-Status: executed`, so a fully buffered response
@@ -128,6 +134,18 @@ impl Execution {
                 }
             }
         }
+    }
+
+    /// An HTTP/2 client's timeout ends the access line, which therefore cannot show this reply.
+    fn count_undelivered(&self, reply: &Reply) {
+        let answer = Answer {
+            status: Some(reply.response.status()),
+            outcome: Some(reply.status),
+            client_closed: true,
+            ..Answer::default()
+        };
+        let observations = self.config.observations(&self.route);
+        observations.undelivered.add(answer, timestamp::now());
     }
 
     /// Builds the client's reply, without the first `sent_bytes` of its body, which `recording` has

@@ -10,8 +10,9 @@ use crate::support::{
     h2_client::H2Client,
     metrics::Scrape,
     proxy::{Proxy, ProxyBuilder},
-    report::{failing_kinds, route, wait_for_recent},
+    report::{failing_kinds, route, wait_for_findings, wait_for_recent},
     shadow::send_and_count,
+    sync::Latch,
     upstream::{Script, Upstream},
 };
 
@@ -278,7 +279,7 @@ fn shadow_line_has_the_refusals() {
     assert_starts_with(
         &proxy,
         "no request was protected.\n\
-         Not protected:\n     3  pay  the route is in shadow mode  last … ago\n\
+         Not protected:\n     3  pay  the route is in shadow mode  … ago\n\
          Enforcing pay would have refused 3 of 3 since the start: caller-unknown\n",
     );
     assert_eq!(upstream.executions_total(), 3);
@@ -362,6 +363,36 @@ fn only_requests_with_a_key_or_refused_for_none_count_at_any_log_level() {
         assert_eq!(route(&proxy, name)["recent"][0]["cause"], cause);
     }
     assert_eq!(proxy.log_count("oncegate::access"), 0);
+}
+
+#[test]
+fn errors_that_are_stored_after_their_clients_have_left_fail_the_check() {
+    let latch = Latch::new();
+    let script_latch = latch.clone();
+    let upstream = Upstream::start(Script::on_request(move |exchange| {
+        exchange.execute();
+        script_latch.wait();
+        exchange.respond(500, &[], b"");
+    }));
+    let proxy = builder(&upstream, "").start();
+
+    let mut client = H2Client::connect(proxy.address());
+    for count in 1..=5 {
+        let mut stream = client.start(H2Client::pay(&count.to_string()), true);
+        latch.wait_for_waiters(count);
+        H2Client::reset(&mut stream, h2::Reason::CANCEL);
+    }
+    wait_for_recent(&proxy, "pay", &["5 abandoned"]);
+    latch.open();
+
+    wait_for_findings(&proxy, &["error api stored-server-error"]);
+    assert_eq!(proxy.report(&["--check"]).code, 1);
+    assert_eq!(
+        Scrape::fetch(&proxy).sum("oncegate_failed_requests_total"),
+        5.0
+    );
+    assert_starts_with(&proxy, "0 of 5 protected requests got a 2xx.");
+    assert_eq!(upstream.executions_total(), 5);
 }
 
 #[test]
