@@ -7,8 +7,8 @@
 # `oncegate --help` lists the environment variables. For routes and other settings, also mount a directory that contains
 # your oncegate.toml at /etc/oncegate.
 #
-# This compiles without profile-guided optimization. `packaging/release --image NAME` packages an optimized binary instead,
-# by naming an image whose /out directory was written by `packaging/layout`:
+# This compiles without profile-guided optimization. `packaging/release --image NAME` packages an optimized binary
+# instead, by naming an image whose /out directory was written by `packaging/layout`:
 #
 #   docker build -t oncegate --build-arg PROGRAM=that-image .
 
