@@ -138,7 +138,7 @@ proxy_names_the_api() {
     expect_failure 1 '201 Created' follow_console "$(printed "$guide" '$ pay_in_public')" ''
     paid_orders+=(DOCKER-1)
 
-    edit nginx.conf "$(printed "$guide" proxy_pass)"
+    edit nginx.conf $'-api:9000\n+oncegate:8080'
     quietly enter 'docker compose restart proxy'
     expect_replays
 }
