@@ -84,7 +84,7 @@ fn payments_that_hang_fail_the_check() {
     assert_starts_with(&proxy, "0 of 5 protected requests got a 2xx.\n");
     assert_has_row(
         &proxy,
-        "5  pay  504 outcome-unknown: no response within `response_timeout`  last ",
+        "5  pay  504 outcome-unknown: no response within `response_timeout`  ",
     );
     assert_failing(&proxy, true);
 
@@ -107,7 +107,7 @@ fn stored_redirects_are_shown() {
     assert_starts_with(
         &proxy,
         "6 of 8 protected requests got a 2xx, most recently … ago.\nOther answers:\n     \
-         2  pay  301 executed  last ",
+         2  pay  301 executed  … ago",
     );
     assert_failing(&proxy, false);
     assert_eq!(upstream.executions_total(), 6);
@@ -260,7 +260,7 @@ fn refused_lookups_are_shown() {
     assert_starts_with(&proxy, "0 of 6 protected requests got a 2xx.\n");
     assert_has_row(
         &proxy,
-        "6  pay  refused by the API (6 with 401 from `GET /me`)  last ",
+        "6  pay  refused by the API (6 with 401 from `GET /me`)  ",
     );
     assert_failing(&proxy, false);
     assert_eq!(upstream.executions_total(), 0);
