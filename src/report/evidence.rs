@@ -244,7 +244,6 @@ mod tests {
             answer(401, NotExecuted),
             answer(401, Released),
             answer(200, Unprotected),
-            answer(201, Replayed),
         ] {
             let routes = [route(&[
                 (6, answer(500, Executed), ago(20)),

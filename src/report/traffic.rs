@@ -98,9 +98,8 @@ impl<'a> Traffic<'a> {
             failures >= MIN_ANSWERS && failures * FREQUENT_ONE_IN >= failures + successes
         };
 
-        // Replays and unprotected requests can succeed while every new operation fails.
-        holds_among(|answer| !answer.has_no_caller)
-            || holds_among(|answer| !answer.is(Unprotected) && !answer.repeat)
+        // Anyone can get unprotected successes, so those must not hide failed protected requests.
+        holds_among(|answer| !answer.has_no_caller) || holds_among(|answer| !answer.is(Unprotected))
     }
 
     /// Returns whether a new request has succeeded since the route last had `fault`.
