@@ -460,7 +460,7 @@ const scenarios = {
     const page = await open(browser);
     const listings = recordListings(page);
     await signIn(page);
-    await waitForText(page, "2 requests got a server error that was stored");
+    await page.locator("[data-key=stored-server-error]", { hasText: "2 requests" }).waitFor();
     await waitForText(page, "Executed2With a stored server error2");
     await screenshot(page, "server-errors-note");
     assert.ok(!(await page.locator("#overview-page").textContent()).includes("oncegate keys"));
