@@ -24,6 +24,7 @@ mod all_stores;
 mod conformance;
 
 mod drill;
+mod guides;
 mod http;
 mod load;
 mod log_overflow;
@@ -40,5 +41,4 @@ mod soap_guide;
 mod store;
 mod stored_errors;
 mod topologies;
-mod tutorial;
 mod xml_comparison;

@@ -78,7 +78,7 @@ impl Terminal {
             working_dir: home.path().to_owned(),
             _home: home,
         };
-        terminal.run(r#". "$REPO/tests/tiers/system/tutorial/terminal.sh""#);
+        terminal.run(r#". "$REPO/tests/tiers/system/guides/terminal.sh""#);
         terminal.install(&["curl", "openssl", binary().to_str().unwrap()]);
         terminal
     }

@@ -61,7 +61,7 @@ fn response_says_why_a_jwt_was_refused() {
 fn press_pay(arguments: &str) -> String {
     let path = env::var("PATH").unwrap();
     let packages = concat!(env!("CARGO_TARGET_TMPDIR"), "/../compat/node/node_modules");
-    let script = "$REPO/tests/tiers/system/tutorial/press_pay.js";
+    let script = "$REPO/tests/tiers/system/guides/press_pay.js";
     format!("PATH='{path}' NODE_PATH='{packages}' node \"{script}\" {arguments}")
 }
 
