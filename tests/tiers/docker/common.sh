@@ -5,6 +5,7 @@ source tests/shared/checks.sh
 
 guide=$repository/docs/guides/docker.md
 operations=$repository/docs/guides/docker-operations.md
+proxies_page=$repository/docs/guides/docker-proxies.md
 containers_page=$repository/docker/README.md
 proxy=http://127.0.0.1:8080
 admin=http://127.0.0.1:9180
@@ -82,6 +83,30 @@ expect_console() {
     expect "data without the token" 401 "$(status_at "$admin/overview")"
     expect "data with the token" 200 "$(status_at "$admin/overview" -H "Authorization: Bearer $1")"
 }
+
+# ---- A visitor
+
+# start_visitor URL: keeps loading the page in the background, until stop_visitor.
+start_visitor() {
+    : >"$folder/visits"
+    while :; do
+        status_at "$1" -w '%{http_code}\n' || true
+        sleep 0.2
+    done >>"$folder/visits" 2>&1 &
+    visitor=$!
+    wait_for_visit
+}
+
+# Fails unless every visit has succeeded.
+stop_visitor() {
+    wait_for_visit
+    kill "$visitor"
+    expect "what the visitor got" 200 "$(sort -u "$folder/visits")"
+}
+
+visit_count() { wc -l <"$folder/visits"; }
+has_more_visits_than() { (($(visit_count) > $1)); }
+wait_for_visit() { wait_until 20 "the visitor loads the page" has_more_visits_than "$(visit_count)"; }
 
 # ---- The documentation's commands
 

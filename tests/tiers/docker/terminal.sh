@@ -4,7 +4,7 @@
 # The reader's user and group ID, which belongs to no account.
 reader=60999
 
-# Starts the reader's shell in the clone. $home is the reader's home directory.
+# Starts the reader's shell in $home, the reader's home directory. The clone is in ~/src/oncegate.
 open_terminal() {
     home=$folder/home
     chmod a+x "$folder"
@@ -16,11 +16,18 @@ open_terminal() {
     mount -t tmpfs -o mode=700 home "$home"
     install -D "$folder/image/oncegate" "$home/bin/oncegate"
     cp -RL "$DOCKER_CONFIG" "$home/.docker"
+    mkdir "$home/src"
+    ln -s "$folder/clone" "$home/src/oncegate"
     chown -R "$reader:$reader" "$home"
     install -m 4755 /usr/bin/env "$home/bin/sudo"
 
+    start_shell
+}
+
+# Gives the reader a new shell, which has no variable or function of the previous one.
+start_shell() {
     exec {keyboard}> >(as_reader PATH="$home/bin:/usr/local/bin:/usr/bin:/bin" bash)
-    quietly enter "trap 'status=\$?' ERR; cd '$folder/clone'"
+    quietly enter "trap 'status=\$?' ERR"
 }
 
 # as_reader [NAME=VALUE...] COMMAND...: runs COMMAND in an environment as bare as cron's.
@@ -52,6 +59,7 @@ follow() {
         sh) quietly enter "$text" ;;
         console) follow_console "$text" "$label" ;;
         diff) edit "${label:-oncegate.toml}" "$text" ;;
+        yaml) append "$label" "${text//\/home\/deploy/$home}" ;;
         *) fail "$1: cannot follow a block of $language" ;;
         esac
     done
@@ -69,7 +77,7 @@ blocks_under() {
 # follow_console TEXT LABEL: runs each command of a `console` block, and compares its output.
 follow_console() {
     local examples example
-    mapfile -d '' examples < <(sed '1!s/^\$ /\x0&/' <<<"${1//$'\\\n'/}")
+    mapfile -d '' examples < <(sed '1!s/^\$ /\x0&/' <<<"$1" | sed -z 's/\\\n//g; s/|\n/|/g')
 
     for example in "${examples[@]}"; do
         if [[ $2 == eventually ]]; then
@@ -84,6 +92,7 @@ follow_console() {
 shows() {
     local command=${1%%$'\n'*} shown=${1#*$'\n'} output part
     output=$(enter "${command#\$ }") || return
+    [[ $output != *'NOT applied until a restart'* ]] || return
 
     while read -r part; do
         [[ $output == *"$part"* ]] || return
@@ -91,10 +100,13 @@ shows() {
     done <<<"${shown//…/$'\n'}"
 }
 
-# edit FILE DIFF: applies a `diff` block to a file in the reader's directory. A line of `@@` separates hunks.
+# append FILE TEXT: adds lines to a file, whose name is as the reader would type it.
+append() { quietly enter "printf '%s\n' ${2@Q} >>$1"; }
+
+# edit FILE DIFF: applies a `diff` block to such a file. A line of `@@` separates hunks.
 edit() {
     local file text hunks hunk old new
-    file=$(enter pwd)/$1
+    file=$(enter "realpath $1")
     text=$(<"$file")
     mapfile -d '' hunks < <(sed -z 's/\n@@\n/\x0/g' <<<"$2")
 
