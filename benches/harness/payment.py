@@ -17,11 +17,14 @@ def read_message(name):
 PAYMENT = Request("POST", *read_message("request.http"))
 RESPONSE_STATUS, RESPONSE_HEADERS, RESPONSE_BODY = read_message("response.http")
 
-# The tutorial's file caches no ID, so each request has a lookup. The load generator takes the place
-# of its load balancer.
-WITH_LOOKUP = read_settings(DIRECTORY / "oncegate.toml") | {"server.trusted_proxies": ["127.0.0.1/32"]}
+# The starter file caches no ID, so each request has a lookup. The load generator takes the place
+# of a load balancer.
+WITH_LOOKUP = read_settings(BENCHES.parent / "src/cli/init/oncegate.toml") | {
+    "defaults.mode": "enforce",
+    "server.trusted_proxies": ["127.0.0.1/32"],
+}
 
-# This is the tutorial's choice for credentials that never change.
+# The default scope suits credentials that never change.
 WITHOUT_LOOKUP = WITH_LOOKUP | {"defaults.scope": None, "defaults.forward_auth": None}
 
 WITH_JWT = WITHOUT_LOOKUP | {

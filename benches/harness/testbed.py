@@ -35,7 +35,7 @@ class Proxy(Server):
 
 
 class Testbed(Workspace):
-    """A workspace with an upstream, and with the keys that the tutorial's file names."""
+    """A workspace with an upstream, and with the keys that the starter file names."""
 
     def __init__(self, binary):
         super().__init__()

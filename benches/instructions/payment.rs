@@ -1,5 +1,5 @@
-//! The usual payment that `benches/payment` defines: its request, its response and the tutorial's
-//! file.
+//! The usual payment that `benches/payment` defines: its request and its response, with the file
+//! from `oncegate init`.
 
 use std::{fs, net::SocketAddr, path::Path};
 
@@ -9,7 +9,7 @@ use crate::Result;
 
 const REQUEST: &str = include_str!("../payment/request.http");
 const RESPONSE: &str = include_str!("../payment/response.http");
-const CONFIGURATION: &str = include_str!("../payment/oncegate.toml");
+const CONFIGURATION: &str = include_str!("../../src/cli/init/oncegate.toml");
 
 pub(crate) fn request(key: u32) -> String {
     let end_of_head = format!("\nIdempotency-Key: 8e03978e-40d5-43e8-bc93-{key:012}\n\n");
@@ -25,20 +25,20 @@ fn with_crlf(message: &str) -> String {
     message.trim_end().replace('\n', "\r\n")
 }
 
-/// Returns the tutorial's file without its lookup, with local addresses, and with timeouts that suit
-/// Valgrind. It has a namespace of its own, because the other workloads use the same Redis without
-/// a `hash_key`.
+/// Returns the enforcing starter file without its lookup, with local addresses, and with timeouts
+/// that suit Valgrind. It has a namespace of its own, because the other workloads use the same
+/// Redis without a `hash_key`.
 pub(crate) fn configuration(upstream: SocketAddr, store_url: &str) -> String {
     let store =
         format!("[store]\nurl = \"{store_url}\"\nnamespace = \"payments\"\ntimeout = \"30s\"");
     CONFIGURATION
         .replace("\nscope =", "\n# scope =")
         .replace("\nforward_auth =", "\n# forward_auth =")
-        .replace("127.0.0.1:8080", "127.0.0.1:0")
-        .replace("10.0.8.0/24", "127.0.0.1/32")
+        .replace("mode = \"shadow\"", "mode = \"enforce\"")
         .replace("127.0.0.1:9000", &upstream.to_string())
         .replace("[defaults]", "[defaults]\nlease = \"10m\"")
         .replace("[store]", &store)
+        + "[server]\nlisten = \"127.0.0.1:0\"\ntrusted_proxies = [\"127.0.0.1/32\"]\n"
         + "[admin]\nlisten = \"127.0.0.1:0\"\n"
 }
 

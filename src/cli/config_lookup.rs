@@ -39,8 +39,9 @@ pub(super) fn require(
     if source.is_empty() {
         let text = format!(
             "no configuration file to {purpose} at ./{LOCAL_PATH} or {SYSTEM_PATH}\n  \
-             hint: create one with `oncegate init > {LOCAL_PATH}`, or name one with --config or \
-             ${FILE_VARIABLE}. Without a file, set $ONCEGATE_UPSTREAM or use \
+             hint: change to the folder of your file, or name the file with --config or \
+             ${FILE_VARIABLE}. For a new API, `oncegate init DIR` creates such a folder. \
+             Without a file, set $ONCEGATE_UPSTREAM or use \
              `oncegate run --upstream http://127.0.0.1:9000`"
         );
         return Err(CliError::new(Exit::Config, text));

@@ -15,7 +15,7 @@ pub const OTHER: &str = "ICEiIyQlJicoKSorLC0uLzAxMjM0NTY3ODk6Ozw9Pj8=";
 
 pub const HASH_KEY: &str = "QEFCQ0RFRkdISUpLTE1OT1BRUlNUVVZXWFlaW1xdXl8=";
 
-/// Writes the two key files that the tutorial generates.
+/// Writes the two key files that `oncegate init` generates.
 pub fn write_key_files(dir: &Path) {
     fs::write(dir.join("oncegate.key"), KEY).unwrap();
     fs::write(dir.join("oncegate-hash.key"), HASH_KEY).unwrap();

@@ -1,6 +1,8 @@
 //! A page of the documentation, and the steps that it prints.
 
-use crate::repo::read_repo_file;
+use std::fs;
+
+use crate::{proxy::run_cli_in, repo::read_repo_file};
 
 /// The file to which a `diff` block applies, unless it names another.
 pub const CONFIG_FILE: &str = "oncegate.toml";
@@ -12,6 +14,14 @@ pub struct Page {
     pub text: String,
 }
 
+/// A part of a page that a test can carry out.
+#[derive(Debug)]
+pub enum Step<'a> {
+    Block(Block<'a>),
+    /// The text of an HTML comment, such as `restart oncegate`, which stands for a step in prose.
+    Comment(&'a str),
+}
+
 /// A fenced code block.
 #[derive(Debug)]
 pub struct Block<'a> {
@@ -19,6 +29,18 @@ pub struct Block<'a> {
     /// What follows the language, such as `fragment` or the name of a file.
     pub label: Option<&'a str>,
     pub text: &'a str,
+}
+
+impl<'a> Block<'a> {
+    fn parse(between_fences: &'a str) -> Self {
+        let (info, text) = between_fences.split_once('\n').unwrap();
+        let mut words = info.split_whitespace();
+        Self {
+            language: words.next().unwrap_or_default(),
+            label: words.next(),
+            text,
+        }
+    }
 }
 
 impl Page {
@@ -85,22 +107,30 @@ impl Page {
         }
     }
 
+    pub fn steps(&self) -> Vec<Step<'_>> {
+        let mut steps = Vec::new();
+        let mut parts = self.text.split("```");
+        while let Some(prose) = parts.next() {
+            let comments = prose
+                .lines()
+                .filter_map(|line| line.trim().strip_prefix("<!-- ")?.strip_suffix(" -->"));
+            steps.extend(comments.map(Step::Comment));
+            steps.extend(parts.next().map(Block::parse).map(Step::Block));
+        }
+        steps
+    }
+
     pub fn blocks(&self) -> impl Iterator<Item = Block<'_>> {
-        self.text.split("```").skip(1).step_by(2).map(|block| {
-            let (info, text) = block.split_once('\n').unwrap();
-            let mut words = info.split_whitespace();
-            Block {
-                language: words.next().unwrap_or_default(),
-                label: words.next(),
-                text,
-            }
+        self.steps().into_iter().filter_map(|step| match step {
+            Step::Block(block) => Some(block),
+            Step::Comment(_) => None,
         })
     }
 
     /// Returns each configuration that the page prints, writes with `cat`, or edits with a `diff`.
     ///
     /// A diff applies to the page's previous configuration. If there is none, or if the diff is an
-    /// alternative to an earlier diff, it applies to the file that the tutorial ends with.
+    /// alternative to an earlier diff, it applies to the starter file in either mode.
     pub fn configurations(&self) -> Vec<String> {
         let mut files: Vec<String> = Vec::new();
         for block in self.blocks() {
@@ -110,7 +140,7 @@ impl Page {
                     for (command, text) in written_configurations(block.text) {
                         let mut file = String::new();
                         if command.contains(">>") {
-                            file = files.last().cloned().unwrap_or_else(tutorial_file);
+                            file = files.last().cloned().unwrap_or_else(enforcing_starter);
                         }
                         files.push(file + text);
                     }
@@ -118,7 +148,8 @@ impl Page {
                 ("diff", name) if name.unwrap_or(CONFIG_FILE).ends_with(".toml") => {
                     let edited = match files.last().map(|file| apply_diff(file, block.text)) {
                         Some(Ok(file)) => Ok(file),
-                        Some(Err(_)) | None => apply_diff(&tutorial_file(), block.text),
+                        Some(Err(_)) | None => apply_diff(&enforcing_starter(), block.text)
+                            .or_else(|_| apply_diff(&starter(), block.text)),
                     };
                     files.push(edited.unwrap_or_else(|error| panic!("{}: {error}", self.path)));
                 }
@@ -129,17 +160,23 @@ impl Page {
     }
 }
 
-/// Returns the configuration that the tutorial ends with.
-pub fn tutorial_file() -> String {
-    let tutorial = Page::tutorial();
-    let mut file = String::new();
-    for block in tutorial.blocks() {
-        if block.language == "diff" {
-            file = apply_diff(&file, block.text).unwrap();
-        }
-        file.extend(written_configurations(block.text).map(|(_, text)| text));
-    }
-    file
+/// Returns the configuration that `oncegate init` writes.
+pub fn starter() -> String {
+    let dir = tempfile::tempdir().unwrap();
+    let output = run_cli_in(dir.path(), &["init", "."]);
+    assert_eq!(output.code, 0, "{output:?}");
+
+    fs::read_to_string(dir.path().join(CONFIG_FILE)).unwrap()
+}
+
+/// Returns the configuration that most guides start with.
+pub fn enforcing_starter() -> String {
+    enforcing(&starter())
+}
+
+/// Takes a configuration out of shadow mode.
+pub fn enforcing(file: &str) -> String {
+    apply_diff(file, "-mode = \"shadow\"\n+mode = \"enforce\"").unwrap()
 }
 
 /// Returns the command and the text of each here-document that `script` writes to a TOML file.

@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::proxy::run_cli;
+use super::{page::Page, proxy::run_cli};
 
 /// Returns the repository root.
 pub fn repo_root() -> PathBuf {
@@ -68,11 +68,10 @@ pub fn list_files(dir: &str, extension: &str) -> Vec<String> {
 
 /// Returns the contents of a Markdown page's fenced code blocks in the given language.
 pub fn code_blocks(page: &str, language: &str) -> Vec<String> {
-    let text = read_repo_file(page);
-    let blocks = text.split("```").skip(1).step_by(2);
-    blocks
-        .filter_map(|block| block.strip_prefix(language)?.strip_prefix('\n'))
-        .map(str::to_owned)
+    Page::read(page)
+        .blocks()
+        .filter(|block| block.language == language && block.label.is_none())
+        .map(|block| block.text.to_owned())
         .collect()
 }
 

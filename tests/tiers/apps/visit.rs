@@ -15,7 +15,12 @@ use serde_json::Value;
 use crate::{
     bank::gunicorn,
     shop::Shop,
-    support::{page::Page, proxy::Proxy, repo::read_repo_file, report},
+    support::{
+        page::{enforcing_starter, starter},
+        proxy::Proxy,
+        repo::read_repo_file,
+        report,
+    },
     tools,
 };
 
@@ -75,12 +80,11 @@ enum Mode {
 }
 
 impl Shop {
-    /// Starts oncegate with the file of the tutorial's step 2, or as step 5 edits it.
+    /// Starts oncegate with the file from `oncegate init`.
     fn oncegate(&self, mode: Mode) -> Proxy {
-        let file = Page::tutorial().configurations().remove(0);
         let file = match mode {
-            Mode::Shadow => file,
-            Mode::Enforce => file.replace("mode = \"shadow\"\n", ""),
+            Mode::Shadow => starter(),
+            Mode::Enforce => enforcing_starter(),
         };
 
         Proxy::with_printed_file(&self.url(), &file)

@@ -59,7 +59,7 @@ fn run_without_a_config_file_generates_a_token_and_keeps_it() {
 #[test]
 fn starter_config_generates_a_token_that_can_be_rotated() {
     let builder = Proxy::builder(&Upstream::payments());
-    fs::write(builder.file(), run_cli(&["init"]).stdout).unwrap();
+    assert_eq!(run_cli_in(builder.dir(), &["init", "."]).code, 0);
     let proxy = Proxy::spawn_with(
         &builder,
         &["run", "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0"],

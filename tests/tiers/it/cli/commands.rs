@@ -398,7 +398,6 @@ fn stdout_write_errors_fail_except_broken_pipe() {
     for args in [
         &["schema"][..],
         &["man"],
-        &["init"],
         &["completions", "bash"],
         &["check", config],
         &["check", "--format", "json", config],

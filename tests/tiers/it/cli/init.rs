@@ -1,155 +1,152 @@
-//! `oncegate init` generates a valid configuration.
+//! `oncegate init` fills a new folder, and changes no other.
 
-use crate::support::{
-    client::Req,
-    proxy::{Proxy, ProxyBuilder, run_cli, run_cli_in},
-    repo::read_repo_file,
-    upstream::{Script, Upstream},
+use std::{
+    collections::BTreeSet,
+    fs,
+    os::unix::fs::{MetadataExt, symlink},
+    path::Path,
+    process::{Command, Output},
 };
 
-const UUID: &str = "8e03978e-40d5-43e8-bc93-6894a57f9324";
+use crate::support::proxy::{binary, run_cli_in};
 
-#[test]
-fn starter_config_is_valid_and_never_overwrites_a_file() {
-    let dir = tempfile::tempdir().unwrap();
-    let printed = run_cli_in(dir.path(), &["init"]);
-    assert_eq!(printed.code, 0, "{printed:?}");
-    let sections: Vec<_> = printed
-        .stdout
-        .lines()
-        .filter(|line| line.starts_with('['))
-        .collect();
-    assert_eq!(
-        sections,
-        ["[upstream]", "[defaults]"],
-        "other sections have addresses and paths"
-    );
-    assert!(printed.stdout.contains("\nin_flight = \"wait\"\n"));
-    assert!(!printed.stdout.contains("\nkey.uniqueness"));
-    assert_eq!(
-        std::fs::read_dir(dir.path()).unwrap().count(),
-        0,
-        "no file should be written without --out"
-    );
+const VARIANTS: [&str; 2] = ["", "--compose"];
 
-    let written = run_cli_in(dir.path(), &["init", "--out", "oncegate.toml"]);
-    assert_eq!(written.code, 0, "{written:?}");
-    assert!(written.stdout.is_empty());
-    let file = dir.path().join("oncegate.toml");
-    assert_eq!(std::fs::read_to_string(&file).unwrap(), printed.stdout);
-    let check = run_cli_in(dir.path(), &["check", "oncegate.toml"]);
-    assert_eq!(check.code, 0, "{check:?}");
-    assert_eq!(check.stderr, "");
-
-    std::fs::write(&file, "mine").unwrap();
-    let second_run = run_cli_in(dir.path(), &["init", "--out", "oncegate.toml"]);
-    assert_eq!(second_run.code, 1, "{second_run:?}");
-    assert!(second_run.stderr.contains("--out"), "{second_run:?}");
-    assert_eq!(std::fs::read_to_string(&file).unwrap(), "mine");
+/// Runs `oncegate init` in `dir`, after the shell's commands in `setup`.
+fn init(dir: &Path, setup: &str, arguments: &str) -> Output {
+    Command::new("sh")
+        .args(["-c", &format!("{setup}\nexec \"$0\" init {arguments}")])
+        .arg(binary())
+        .current_dir(dir)
+        .output()
+        .unwrap()
 }
 
-/// Returns the line of the starter file that offers this setting, without its comment sign.
-fn offered(setting: &str) -> String {
-    let starter = run_cli(&["init"]).stdout;
-    let mut comments = starter.lines().filter_map(|line| line.strip_prefix("# "));
-    let line = comments.find(|line| line.starts_with(&format!("{setting} = ")));
-    line.unwrap().to_owned()
-}
-
-/// Returns a proxy's configuration with the routes that the starter file offers.
-fn with_offered_routes(upstream: &Upstream) -> ProxyBuilder {
-    let starter = run_cli(&["init"]).stdout.replace("\n# ", "\n");
-    let sections = starter.split("[[route]]").skip(1);
-    sections
-        .map(|section| section.split("\n\n").next().unwrap())
-        .fold(Proxy::builder(upstream), ProxyBuilder::route)
-}
-
-fn payment(token: &str) -> Req {
-    Req::post("/api/payments").auth(token)
-}
-
-#[test]
-fn offered_lookup_replays_to_a_refreshed_token_and_lets_a_login_through() {
-    let upstream = Upstream::start(Script::on_request(|exchange| {
-        match exchange.request.target.as_str() {
-            "/me" => exchange.respond(200, &[], br#"{"id": 1}"#),
-            _ => exchange.pay(),
-        }
-    }));
-    let proxy = with_offered_routes(&upstream)
-        .defaults(&offered("scope"))
-        .defaults(&offered("forward_auth"))
-        .start();
-
-    proxy
-        .send(&Req::post("/login").key("login"))
-        .assert_unmarked(201);
-    proxy.send(&payment("a").key(UUID)).assert_executed(201);
-    proxy.send(&payment("b").key(UUID)).assert_replayed(201);
-    assert_eq!(upstream.executions(UUID), 1);
-}
-
-#[test]
-fn offered_global_keys_refuse_a_refreshed_token() {
-    let upstream = Upstream::payments();
-    let proxy = with_offered_routes(&upstream)
-        .defaults(&offered("key.uniqueness"))
-        .start();
-
-    proxy.send(&payment("a").key(UUID)).assert_executed(201);
-    proxy
-        .send(&payment("b").key(UUID))
-        .assert_problem(409, "caller-changed", "mismatch");
-    assert_eq!(upstream.executions_total(), 1);
-}
-
-#[test]
-fn offered_route_accepts_only_the_keys_of_the_documented_clients() {
-    let upstream = Upstream::payments();
-    let proxy = with_offered_routes(&upstream).start();
-
-    proxy
-        .send(&payment("a"))
-        .assert_problem(400, "key-missing", "not-executed");
-    for key in ["undefined", "invoice-123", "invoice-2026-12-000123"] {
-        let response = proxy.send(&payment("a").key(key));
-        response.assert_problem(400, "key-invalid", "not-executed");
-        assert!(response.text().contains("[0-9a-fA-F]{8}"), "{key}");
+/// Returns the name and the octal mode of each entry of `dir`.
+fn entries(dir: &Path) -> Vec<String> {
+    let mut entries = Vec::new();
+    for entry in dir.read_dir().unwrap().map(Result::unwrap) {
+        let mode = entry.metadata().unwrap().mode() & 0o7777;
+        entries.push(format!("{} {mode:o}", entry.file_name().display()));
     }
+    entries.sort();
+    entries
+}
 
-    let from_curl = UUID.replace('-', "");
-    let from_stripe_node = format!("stripe-node-retry-{UUID}");
-    for key in [UUID, &UUID.to_uppercase(), &from_curl, &from_stripe_node] {
-        proxy.send(&payment("a").key(key)).assert_executed(201);
-    }
-    assert_eq!(upstream.executions_total(), 4);
+fn assert_valid(dir: &Path) {
+    let check = run_cli_in(dir, &["check"]);
+    assert_eq!((check.code, check.stderr.as_str()), (0, ""));
 }
 
 #[test]
-fn saga_example_has_the_offered_key_pattern() {
-    let example = read_repo_file("docs/examples/saga/oncegate.toml");
-    assert!(example.contains(&offered("key.pattern")));
-}
+fn starter_is_valid_and_its_keys_are_private() {
+    let parent = tempfile::tempdir().unwrap();
+    let dir = parent.path().join("new/api");
 
-#[test]
-fn starter_config_stores_the_key_as_a_reference() {
-    let dir = tempfile::tempdir().unwrap();
+    assert!(init(parent.path(), "umask 0", "new/api").status.success());
 
     assert_eq!(
-        run_cli_in(dir.path(), &["init", "--out", "oncegate.toml"]).code,
-        0
+        entries(&dir),
+        [
+            ".gitignore 644",
+            "oncegate-hash.key 600",
+            "oncegate.key 600",
+            "oncegate.toml 644"
+        ]
+    );
+    assert_valid(&dir);
+}
+
+#[test]
+fn container_can_read_the_compose_folder_despite_the_umask() {
+    let dir = tempfile::tempdir().unwrap();
+    let config_dir = dir.path().join("config");
+
+    let output = init(dir.path(), "umask 077", "--compose .");
+
+    assert!(String::from_utf8_lossy(&output.stdout).contains("chgrp -R 65532"));
+    assert_eq!(
+        entries(dir.path()),
+        [
+            ".env 600",
+            ".gitignore 644",
+            "config 2755",
+            "services.yaml 644"
+        ]
+    );
+    assert_eq!(
+        entries(&config_dir),
+        [
+            "oncegate-hash.key 640",
+            "oncegate.key 640",
+            "oncegate.toml 644"
+        ]
     );
 
-    let request = [
-        "explain",
-        "POST",
-        "/pay",
-        "-H",
-        "Authorization: a",
-        "-H",
-        "Idempotency-Key: order-1",
+    let config = fs::read_to_string(config_dir.join("oncegate.toml")).unwrap();
+    assert!(config.contains("http://api:9000") && !config.contains("[server]"));
+    assert_valid(&config_dir);
+}
+
+#[test]
+fn every_secret_is_new_and_none_is_printed() {
+    let dir = tempfile::tempdir().unwrap();
+    let printed = ["a", "--compose b", "--compose c"].map(|arguments| {
+        let output = init(dir.path(), "exec 2>&1", arguments);
+        String::from_utf8(output.stdout).unwrap()
+    });
+
+    let files = [
+        "a/oncegate.key",
+        "a/oncegate-hash.key",
+        "b/config/oncegate.key",
+        "b/config/oncegate-hash.key",
+        "b/.env",
+        "c/.env",
     ];
-    let output = run_cli_in(dir.path(), &request);
-    assert!(output.stdout.contains("key = order-1"), "{output:?}");
+    let secrets = BTreeSet::from(files.map(|name| {
+        let line = fs::read_to_string(dir.path().join(name)).unwrap();
+        line.trim().replace("ONCEGATE_STORE_PASSWORD=", "")
+    }));
+    assert_eq!(secrets.len(), files.len());
+
+    for text in printed {
+        assert!(text.contains("mode = \"enforce\"") && text.contains("a copy"));
+        assert!(secrets.iter().all(|secret| !text.contains(secret)));
+    }
+}
+
+#[test]
+fn only_a_new_or_empty_folder_is_accepted() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join(".hidden"), "mine").unwrap();
+    symlink("missing", dir.path().join("link")).unwrap();
+    let before = entries(dir.path());
+
+    for variant in VARIANTS {
+        for target in [".", "new/..", ".hidden", "link"] {
+            let output = init(dir.path(), "", &format!("{variant} {target}"));
+            assert_eq!(output.status.code(), Some(1), "{output:?}");
+        }
+        assert_eq!(init(dir.path(), "", variant).status.code(), Some(2));
+    }
+
+    assert_eq!(entries(dir.path()), before);
+    assert_eq!(fs::read(dir.path().join(".hidden")).unwrap(), b"mine");
+}
+
+#[test]
+fn failed_write_leaves_nothing_behind() {
+    let dir = tempfile::tempdir().unwrap();
+    // The first file fits in one block, and the second does not.
+    let size_limit = "trap '' XFSZ; ulimit -f 1";
+
+    for variant in VARIANTS {
+        for target in [".", "new/api"] {
+            let output = init(dir.path(), size_limit, &format!("{variant} {target}"));
+
+            assert_eq!(output.status.code(), Some(1), "{output:?}");
+            assert_eq!(entries(dir.path()), [""; 0]);
+        }
+    }
 }

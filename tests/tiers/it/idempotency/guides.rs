@@ -4,5 +4,5 @@ mod forms;
 mod graphql;
 mod json_rpc;
 mod logins;
-mod tutorial;
+mod starter;
 mod webhooks;

@@ -7,7 +7,8 @@ use oncegate::internal::{config, store::Location};
 use serde_json::Value;
 
 use crate::support::{
-    proxy::run_cli,
+    encryption::{HASH_KEY, KEY},
+    page::starter,
     repo::{read_repo_file, subcommands},
 };
 
@@ -145,7 +146,9 @@ fn unit_has_a_state_directory_for_the_default_store() {
         "a variable would override the file"
     );
 
-    let starter = run_cli(&["init"]).stdout;
+    let starter = starter()
+        .replace("${file:oncegate.key}", KEY)
+        .replace("${file:oncegate-hash.key}", HASH_KEY);
     let loaded = config::parse(
         &starter,
         "oncegate.toml",

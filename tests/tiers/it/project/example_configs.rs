@@ -1,5 +1,5 @@
-//! Every file in `config/` is valid without environment variables, beside the tutorial's two key
-//! files.
+//! Every file in `config/` is valid without environment variables, beside the two keys of
+//! `oncegate init`.
 
 use std::path::{Path, PathBuf};
 
@@ -28,16 +28,7 @@ fn example_configs_load_without_warnings() {
         .iter()
         .map(|path| path.file_name().unwrap().to_str().unwrap())
         .collect();
-    assert_eq!(
-        names,
-        [
-            "forms.toml",
-            "minimal.toml",
-            "payments.toml",
-            "reference.toml",
-            "sidecar.toml"
-        ]
-    );
+    assert_eq!(names, ["forms.toml", "payments.toml", "reference.toml"]);
 
     let dir = tempfile::tempdir().unwrap();
     write_key_files(dir.path());

@@ -70,7 +70,7 @@ fn release_builds_do_not_enable_failpoints() {
         "README.md".to_owned(),
         "docs/guides/docker.md".to_owned(),
         "docs/guides/systemd.md".to_owned(),
-        "config/sidecar.toml".to_owned(),
+        "src/cli/init/services.yaml".to_owned(),
     ];
     files.extend(
         [

@@ -7,7 +7,8 @@ use crate::support::{
     client::Req,
     encryption::write_key_files,
     keys::{expect_success, keys},
-    proxy::{ADMIN_TOKEN, Proxy, ProxyBuilder, run_cli},
+    page::starter,
+    proxy::{ADMIN_TOKEN, Proxy, ProxyBuilder},
     repo::{code_blocks, list_files, read_repo_file},
     upstream::{Script, Upstream},
 };
@@ -98,10 +99,10 @@ fn search_finds(proxy: &Proxy, text: &str) -> bool {
 fn search_finds_the_payment_after_a_crash() {
     let mut files = all_files();
     files.retain(|(_, file)| payment_path(file).is_some());
-    for expected in ["config/payments.toml", "README.md", "docs/tutorial.md"] {
+    for expected in ["config/payments.toml", "README.md"] {
         assert!(files.iter().any(|(name, _)| name == expected), "{expected}");
     }
-    files.push(("init".to_owned(), run_cli(&["init"]).stdout));
+    files.push(("init".to_owned(), starter()));
 
     let mut failures = Vec::new();
     for (name, file) in files {

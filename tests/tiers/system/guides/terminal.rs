@@ -15,7 +15,7 @@ use tempfile::TempDir;
 
 use crate::support::{
     http1::DEADLINE,
-    page::{CONFIG_FILE, Page, apply_diff},
+    page::{Block, CONFIG_FILE, Page, Step, apply_diff, enforcing},
     panics::assert_no_panic,
     proxy::{as_root, binary},
     repo::repo_root,
@@ -24,7 +24,9 @@ use crate::support::{
 /// Ends the output of each command, and is followed by its exit code and the working directory.
 const PROMPT: &str = "prompt of the test:";
 
-/// A dash session with an empty home directory.
+pub(super) const EXAMPLE_API: &str = "python3 ~/src/oncegate/docker/legacy_api.py";
+
+/// A dash session with a new home directory, where the repository is `~/src/oncegate`.
 ///
 /// It has its own network namespace, so the printed ports are free, and its own PID namespace, so
 /// every server ends with it.
@@ -32,27 +34,29 @@ pub(super) struct Terminal {
     shell: Child,
     output: BufReader<ChildStdout>,
     working_dir: PathBuf,
-    _home: TempDir,
+    home: TempDir,
 }
 
 impl Terminal {
-    /// Follows the tutorial, which leaves oncegate and the example API running.
-    pub(super) fn after_tutorial() -> Self {
-        let mut terminal = Self::in_repository();
-        terminal.follow(&Page::tutorial().without("Take a break"));
-        // Two in shadow mode, one after enforcing, and one in the drill.
-        terminal.expect_payments(4);
-        terminal
-    }
-
-    /// Opens a terminal where the tutorial starts.
-    pub(super) fn in_repository() -> Self {
+    /// Stands for a reader's own system: `oncegate` enforces the starter file in front of `api`,
+    /// and has no records yet. The terminal is in the folder of that file.
+    pub(super) fn with_own_oncegate() -> Self {
         let mut terminal = Self::open();
-        terminal.run(r#"cd "$REPO"; unset REPO"#);
+        terminal.run("oncegate init ~/own && cd ~/own");
+        terminal.write(CONFIG_FILE, &enforcing(&terminal.file(CONFIG_FILE)));
+
+        terminal.serve("api", EXAMPLE_API);
+        terminal.serve("oncegate", "cd ~/own && oncegate run");
         terminal
     }
 
-    /// Opens a terminal in the home directory, with `$REPO` set and nothing running.
+    pub(super) fn after_tutorial() -> Self {
+        let mut terminal = Self::open();
+        terminal.follow(&Page::tutorial());
+        terminal
+    }
+
+    /// Opens a terminal in the home directory, with no variables and nothing running.
     pub(super) fn open() -> Self {
         let home = tempfile::tempdir().unwrap();
         let mut shell = as_root("unshare")
@@ -76,7 +80,7 @@ impl Terminal {
             output: BufReader::new(shell.stdout.take().unwrap()),
             shell,
             working_dir: home.path().to_owned(),
-            _home: home,
+            home,
         };
         terminal.run(r#". "$REPO/tests/tiers/system/guides/terminal.sh""#);
         terminal.install(&["curl", "openssl", binary().to_str().unwrap()]);
@@ -90,27 +94,63 @@ impl Terminal {
         }
     }
 
-    /// Carries out the code blocks of `page`. CONTRIBUTING.md describes each kind.
+    /// Carries out the steps of `page`. CONTRIBUTING.md describes each kind.
     pub(super) fn follow(&mut self, page: &Page) {
-        for block in page.blocks() {
-            match (block.language, block.label) {
-                ("sh", None) => self.start(block.text),
-                ("console", None) => self.follow_transcript(block.text, Duration::ZERO),
-                ("console", Some("eventually")) => self.follow_transcript(block.text, DEADLINE),
-                ("diff", name) => self.edit(name.unwrap_or(CONFIG_FILE), block.text),
-                ("sh" | "console", Some(label)) => assert_eq!(label, "fragment"),
-                _ => {}
+        for step in page.steps() {
+            match step {
+                Step::Block(block) => self.follow_block(&block),
+                Step::Comment(comment) => self.follow_comment(comment),
             }
         }
     }
 
-    /// Runs `commands`, and waits for any servers that they start in the background.
-    pub(super) fn start(&mut self, commands: &str) {
-        self.run(commands);
-
-        if commands.split_whitespace().any(|word| word == "&") {
-            self.wait_for("jobs_are_ready", "");
+    fn follow_block(&mut self, block: &Block) {
+        match (block.language, block.label) {
+            ("sh", None) => self.expect(&format!("set -e\n{}", block.text), ""),
+            ("sh", Some(label)) if let Some(name) = label.strip_prefix("server=") => {
+                self.serve(name, block.text);
+            }
+            ("console", None) => self.follow_transcript(block.text, Duration::ZERO),
+            ("console", Some("eventually")) => self.follow_transcript(block.text, DEADLINE),
+            ("diff", name) => self.edit(name.unwrap_or(CONFIG_FILE), block.text),
+            ("sh" | "console", Some(label)) => assert_eq!(label, "fragment"),
+            _ => {}
         }
+    }
+
+    fn follow_comment(&mut self, comment: &str) {
+        match comment.split(' ').collect::<Vec<_>>()[..] {
+            ["start", name] => self.start(name),
+            ["stop", name] => self.stop(name),
+            ["restart", name] => self.restart(name),
+            ["restart", name, "without", "waiting"] => {
+                self.run(&format!("stop_server {name}; start_server {name}"));
+            }
+            _ => panic!("unknown step: {comment}"),
+        }
+    }
+
+    /// Runs `commands` in a terminal of their own, and waits until they listen. Their output goes
+    /// to `~/NAME.log`.
+    pub(super) fn serve(&mut self, name: &str, commands: &str) {
+        fs::write(self.home.path().join(".servers").join(name), commands).unwrap();
+        self.start(name);
+    }
+
+    /// Repeats a [server's](Self::serve) last commands.
+    pub(super) fn start(&mut self, name: &str) {
+        self.run(&format!("start_server {name}"));
+        self.wait_for(&format!("server_is_ready {name}"), "");
+    }
+
+    /// Presses Ctrl-C in a server's terminal, and waits for the server to exit.
+    pub(super) fn stop(&mut self, name: &str) {
+        self.run(&format!("stop_server {name}"));
+    }
+
+    pub(super) fn restart(&mut self, name: &str) {
+        self.stop(name);
+        self.start(name);
     }
 
     fn follow_transcript(&mut self, transcript: &str, timeout: Duration) {
@@ -175,7 +215,7 @@ impl Terminal {
                     "failed"
                 },
                 output.text,
-                self.file("oncegate.log")
+                self.log()
             );
             thread::sleep(Duration::from_millis(100));
         }
@@ -199,23 +239,23 @@ impl Terminal {
         let mut text = String::new();
         while !text.contains(PROMPT) {
             let has_exited = self.output.read_line(&mut text).unwrap() == 0;
-            assert!(
-                !has_exited,
-                "`{commands}` failed:\n{text}\n{}",
-                self.file("oncegate.log")
-            );
+            assert!(!has_exited, "`{commands}` failed:\n{text}\n{}", self.log());
         }
         let (text, state) = text.split_once(PROMPT).unwrap();
         let (code, working_dir) = state.trim_end().split_once(' ').unwrap();
         self.working_dir = working_dir.into();
 
         // A restart truncates the log, so checking it only at the end would miss a panic.
-        assert_no_panic(&self.file("oncegate.log"));
+        assert_no_panic(&self.log());
         assert_no_panic(text);
         Output {
             text: text.to_owned(),
             succeeded: code == "0",
         }
+    }
+
+    fn log(&self) -> String {
+        fs::read_to_string(self.home.path().join("oncegate.log")).unwrap_or_default()
     }
 
     /// Returns a file in the working directory, or nothing if it is missing.
@@ -234,7 +274,7 @@ impl Drop for Terminal {
         let _ = self.shell.wait();
 
         if !thread::panicking() {
-            assert_no_panic(&self.file("oncegate.log"));
+            assert_no_panic(&self.log());
         }
     }
 }
@@ -246,10 +286,16 @@ struct Output {
 
 impl Output {
     /// Whether the output has the lines of `expected` in that order, where `…` stands for any text.
-    /// A failed command matches only if `expected` shows an error.
+    /// A failed command matches only if `expected` shows an error, and a pending restart only if
+    /// `expected` shows one.
     fn matches(&self, expected: &str) -> bool {
         let error = Regex::new(r"(?m)^(HTTP/\S+ [45]|error|fail|curl:)").unwrap();
         if !self.succeeded && !error.is_match(expected) {
+            return false;
+        }
+
+        let pending_restart = "NOT applied until a restart";
+        if self.text.contains(pending_restart) && !expected.contains(pending_restart) {
             return false;
         }
 

@@ -1,18 +1,15 @@
-//! The tutorial's file, as printed and with the two lines that a reader with API keys deletes.
+//! The file from `oncegate init`, with and without the two lines that a reader with API keys deletes.
 
 use std::fs;
 
 use crate::support::{
     client::Req,
-    page::Page,
+    encryption::write_key_files,
+    page::{enforcing, starter},
     proxy::{Proxy, run_cli_in},
     report::wait_for_recent,
     upstream::{Script, Upstream},
 };
-
-fn printed_file() -> String {
-    Page::tutorial().configurations().remove(0)
-}
 
 fn without_lines(file: &str, starts: &[&str]) -> String {
     file.split_inclusive('\n')
@@ -21,11 +18,7 @@ fn without_lines(file: &str, starts: &[&str]) -> String {
 }
 
 fn file_for_api_keys() -> String {
-    without_lines(&printed_file(), &["scope", "forward_auth"])
-}
-
-fn enforcing(file: &str) -> String {
-    without_lines(file, &["mode = \"shadow\""])
+    without_lines(&starter(), &["scope", "forward_auth"])
 }
 
 /// Enforces the rules of `file` in front of an API whose `/me` takes every credential for one user.
@@ -40,11 +33,12 @@ fn start(file: &str) -> (Upstream, Proxy) {
 
     let file = enforcing(file);
     let (_, rules) = file.split_once("[defaults]\n").unwrap();
+    let (rules, _) = rules.split_once("[store]").unwrap();
     let (defaults, routes) = rules.split_once("[[route]]").unwrap();
     let builder = Proxy::builder(&api).route(routes);
     let proxy = defaults
-        .trim()
         .lines()
+        .filter(|line| line.starts_with(char::is_alphabetic))
         .fold(builder, |builder, line| builder.defaults(line))
         .start();
 
@@ -54,8 +48,9 @@ fn start(file: &str) -> (Upstream, Proxy) {
 #[test]
 fn check_has_no_warning_for_either_file_in_either_mode() {
     let dir = tempfile::tempdir().unwrap();
+    write_key_files(dir.path());
 
-    for shadow in [printed_file(), file_for_api_keys()] {
+    for shadow in [starter(), file_for_api_keys()] {
         for file in [enforcing(&shadow), shadow] {
             fs::write(dir.path().join("oncegate.toml"), &file).unwrap();
             let check = run_cli_in(dir.path(), &["check"]);
@@ -66,7 +61,7 @@ fn check_has_no_warning_for_either_file_in_either_mode() {
 
 #[test]
 fn healthy_report_has_at_most_eight_lines() {
-    let (api, proxy) = start(&printed_file());
+    let (api, proxy) = start(&starter());
     let pay = |path, key| proxy.send(&Req::post(path).auth("a").key(key));
 
     pay("/api/payments", "paid").assert_executed(201);
@@ -76,7 +71,7 @@ fn healthy_report_has_at_most_eight_lines() {
     let answers = ["1 201 executed", "1 402 executed", "1 402 replayed"];
     wait_for_recent(&proxy, "create-payment", &answers);
 
-    // Only this test's store is in memory, and not the tutorial's.
+    // Only this test's store is in memory, and not the starter's.
     let note = "  note: the `memory:` store loses all records when oncegate exits\n    \
                 correct this before you go live\n";
     let text = proxy.report(&[]).stdout.replace(note, "");
@@ -87,7 +82,7 @@ fn healthy_report_has_at_most_eight_lines() {
 
 #[test]
 fn login_with_a_key_is_forwarded_without_a_lookup() {
-    for file in [printed_file(), file_for_api_keys()] {
+    for file in [starter(), file_for_api_keys()] {
         let (api, proxy) = start(&file);
 
         for path in ["/login", "/"] {
@@ -99,7 +94,7 @@ fn login_with_a_key_is_forwarded_without_a_lookup() {
 
 #[test]
 fn renewed_session_gets_the_replay_on_a_path_in_any_case() {
-    let (api, proxy) = start(&printed_file());
+    let (api, proxy) = start(&starter());
     let pay = |cookie| proxy.send(&Req::post("/API/Payments").key("k").header("Cookie", cookie));
 
     pay("session=first").assert_executed(201);
