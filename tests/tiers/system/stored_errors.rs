@@ -59,11 +59,12 @@ fn guide_clears_the_errors_of_a_bad_release_without_a_duplicate() {
     }
     upstream.set_script(Script::pay());
 
-    let guide = Page::guide("unknown-outcomes").section("Resolve many records");
+    let guide = Page::guide("unknown-outcomes")
+        .section("Resolve many records")
+        .replace("~/src/oncegate", &format!("'{}'", repo_root().display()));
     let commands: Vec<_> = guide.blocks().map(|block| block.text).collect();
     let variables = format!(
-        "export REPO='{}' PGHOST=127.0.0.1 PGPORT={} PGUSER=app PGDATABASE=app\n",
-        repo_root().display(),
+        "export PGHOST=127.0.0.1 PGPORT={} PGUSER=app PGDATABASE=app\n",
         ledger.port()
     );
     let output = run_shell(&proxy, &(variables + &commands.concat()));

@@ -7,9 +7,9 @@ const CHECK: &str = "Check that it works";
 
 #[test]
 fn operator_resolves_an_unknown_outcome_and_a_stored_error() {
-    let mut terminal = Terminal::after_tutorial();
+    let mut terminal = Terminal::open();
     terminal.follow(&Page::guide("unknown-outcomes"));
-    terminal.expect_payments(6);
+    terminal.expect_payments(2);
 
     // An operator may know only the client's key.
     terminal.expect(r#"oncegate keys list --search "$KEY""#, "…U-2…");
@@ -18,16 +18,17 @@ fn operator_resolves_an_unknown_outcome_and_a_stored_error() {
 
 #[test]
 fn probe_recovers_a_lost_response() {
-    let mut terminal = Terminal::after_tutorial();
+    let mut terminal = Terminal::open();
     terminal.follow(&Page::guide("probes"));
-    terminal.expect_payments(6);
+    terminal.expect_payments(2);
 }
 
 #[test]
 fn payment_waits_for_a_slow_restart() {
-    let mut terminal = Terminal::after_tutorial();
+    let mut terminal = Terminal::open();
     terminal.follow(&Page::guide("deploy-api"));
-    terminal.expect_payments(6);
+    // The restart has emptied the list of the example API.
+    terminal.expect_payments(1);
 }
 
 #[test]
@@ -36,23 +37,21 @@ fn cron_job_and_prometheus_notice_an_outage() {
     let crontab = guide.blocks().find(|block| block.language == "crontab");
     let cron_job = crontab.unwrap().text.strip_prefix("*/5 * * * * ").unwrap();
 
-    let mut terminal = Terminal::after_tutorial();
+    let mut terminal = Terminal::open();
     terminal.install(&["prometheus", "promtool"]);
+    terminal.follow(&guide.without(CHECK));
     assert_eq!(terminal.run(cron_job), "");
 
-    terminal.follow(&guide);
+    terminal.follow(&guide.section(CHECK));
+    terminal.start("api");
     terminal.expect(cron_job, "error: …");
-    terminal.wait_for(
-        r#"./pay alice "$FIRST_KEY" A-2"#,
-        "Idempotency-Status: replayed",
-    );
-    terminal.expect_payments(4);
+    terminal.expect_payments(0);
 }
 
 #[test]
 fn verdict_of_the_console_guide_is_replayed() {
     let guide = Page::guide("console");
-    let mut terminal = Terminal::after_tutorial();
+    let mut terminal = Terminal::open();
     terminal.follow(&guide.without(CHECK));
 
     // This stands for the clicks, which the compat tier tests in a browser.
@@ -60,12 +59,12 @@ fn verdict_of_the_console_guide_is_replayed() {
         r#"oncegate keys resolve --key "$KEY" --identity 1 --executed --status 201 --reason paid"#,
     );
     terminal.follow(&guide.section(CHECK));
-    terminal.expect_payments(5);
+    terminal.expect_payments(1);
 }
 
 #[test]
 fn debug_log_explains_a_422_that_is_repeated() {
-    let mut terminal = Terminal::after_tutorial();
+    let mut terminal = Terminal::with_own_oncegate();
     terminal.follow(&Page::read("docs/troubleshooting.md").section("`key-reused`"));
-    terminal.expect_payments(5);
+    terminal.expect_payments(1);
 }
