@@ -157,12 +157,15 @@ has_compose() {
     printf '%s\n' "$compose_version" "${version#v}" | sort -CV
 }
 
-# create_project DIR: writes a project that includes docker/oncegate, with the API and the routes of the README.
+# create_project DIR: writes a project with the folder from `init --compose`, and the README's API, route and port.
 create_project() {
+    local config=$1/oncegate/config/oncegate.toml
     install -D -m 644 -t "$1" docker/legacy_api.py
-    install -D -m 644 -t "$1/oncegate" docker/oncegate/services.yaml
-    install -D -m 644 -t "$1/oncegate/config" docker/config/oncegate.toml
-    echo "ONCEGATE_STORE_PASSWORD=$(openssl rand -hex 32)" >"$1/oncegate/.env"
+    quietly docker run --rm --user "$(id -u):65532" --volume "$1:/out" oncegate init --compose /out/oncegate
+
+    sed -i '/^\[defaults\]/,/^\[store\]/c [store]' "$config"
+    sed -n '/^\[\[route\]\]/,$p' docker/config/oncegate.toml >>"$config"
+    sed -i s/:9181:9181/:8080:9181/ "$1/oncegate/services.yaml"
 
     cat >"$1/compose.yaml" <<END
 include: [oncegate/services.yaml]
@@ -173,7 +176,6 @@ services:
     init: true
     environment: [HOST=0.0.0.0]
     volumes: ["./legacy_api.py:/srv/legacy_api.py:ro"]
-    networks: [default, oncegate-api]
     restart: unless-stopped
 END
 }

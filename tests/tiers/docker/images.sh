@@ -110,6 +110,7 @@ import_postgres() {
     install -m 755 /dev/stdin "$root/start" <<'END'
 #!/bin/sh -e
 export PGDATA=/tmp/data
+[ ! -e "$PGDATA" ] || exec postgres -h '*'
 initdb --no-sync --locale=C --encoding=UTF8
 echo 'host all all all scram-sha-256' >>"$PGDATA/pg_hba.conf"
 pg_ctl start --options "-h ''"

@@ -25,19 +25,25 @@ run_tests() {
     check "the printed image for a hosting platform listens on PORT" hosting_platform
 
     # These follow one project, so each continues where the previous one has ended.
-    check "a reader finishes the tutorial beside a running project" tutorial_and_shop
-    check "the project adopts oncegate, and loses nothing" adopted
-    check "the tutorial's payments are replayed, and no warning lasts" tutorial_records
-    check "the secrets stay out of the API's image and of Git" secrets_stay_private
-    check "the guide's last step catches a proxy that still names the API" proxy_names_the_api
-    check "the cron line is silent until there is a problem" cron_line
+    check "oncegate starts beside a running project" started_beside
+    check "the private test shows each mistake" mistakes_shown
+    check "the project switches and enforces, while no visit fails" adopted
+    check "only the reader and the container can read the secrets" secrets_stay_private
+    check "the cron lines are silent until there is a problem" cron_lines
+    check "a checkout keeps the keys, and cron reports an undone edit of the proxy" checked_out
+    check "the routine tasks start in a new shell" new_shell
     check "the site stays up when an image cannot be pulled" failed_pull
     check "a deploy of gunicorn leaves no unknown outcome" gunicorn_deployed
     check "an upgrade runs the new image, once doctor passes" upgraded
     check "records survive a new password" password_rotated
     check "records survive a new encryption key" key_rotated
+    check "the printed commands stop, start and restart oncegate" stopped_and_started
+    check "a reboot during payments leaves no unknown outcome" rebooted
     check "repeated steps overwrite no secret and no edit" steps_repeated
     check "the project removes oncegate" removed
+    check "an existing oncegate moves into the project with its records" moved_in
+    check "a backup is restored, and overwrites nothing" restored
+    quietly enter 'docker compose down --timeout 0'
 
     check "the steps in compose.postgres.yaml can be repeated" postgres_steps
     check "the trial starts, with a durable Redis on a network of its own" trial_steps
@@ -61,10 +67,10 @@ run_tests() {
     check "API stopped: no execution until it restarts" api_stopped
     check "the killed proxy's payment becomes unknown" lease_expired
     check "API deployed as printed during a payment: one execution, known outcome" api_deployed
-    check "records survive an engine restart" engine_restarted
     check "records and the token survive \`down\`" down_and_up
+    check "every record is in Redis" records_in_redis
     check "a neighbour that takes the API's address gets no payment" neighbour
-    quietly compose down
+    quietly compose down --timeout 0
 
     check "the printed commands run each Compose file, and the demo" readme_commands
     trap - EXIT

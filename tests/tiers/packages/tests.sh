@@ -98,7 +98,7 @@ archive() {
     local file
     for file in LICENSE-{APACHE,MIT,THIRD-PARTY} SECURITY.md docs/installation.md \
         packaging/oncegate.service config/prometheus/alerts.yaml docker/legacy_api.py \
-        docker/oncegate/{services.yaml,.gitignore,config/.gitkeep} src/store/backend/postgres/schema.sql; do
+        src/store/backend/postgres/schema.sql; do
         cmp "$folder/$file" "$file"
     done
 

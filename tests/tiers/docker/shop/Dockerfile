@@ -2,4 +2,4 @@ FROM python:3.13-slim-bookworm
 COPY . /app
 WORKDIR /app
 # With this short timeout, a slow payment is cut off unless oncegate stops before the API.
-CMD ["python3", "-m", "gunicorn", "--bind=0.0.0.0:9000", "--threads=8", "--graceful-timeout=1", "app:application"]
+CMD ["python3", "-m", "gunicorn", "--bind=0.0.0.0:9000", "--threads=8", "--graceful-timeout=2", "app:application"]

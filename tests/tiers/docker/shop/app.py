@@ -24,9 +24,9 @@ def respond(environ):
     match environ["REQUEST_METHOD"], environ["PATH_INFO"]:
         case "POST", "/api/payments":
             return pay(environ)
-        case "GET", "/me":
+        case "GET", "/account":
             is_alice = environ.get("HTTP_AUTHORIZATION") == "Bearer alice"
-            return ("200 OK", {"id": 1}) if is_alice else ("401 Unauthorized", {})
+            return ("200 OK", {"user_id": 1}) if is_alice else ("401 Unauthorized", {})
         case "GET", "/health":
             return "200 OK", {}
         case "GET", "/status":

@@ -18,12 +18,17 @@ record_keys() { redis_cli --scan | grep -E '^oncegate:.*:[0-9a-f]{64}$'; }
 # services_on NETWORK
 services_on() { docker ps --filter "network=$1" --format '{{.Label "com.docker.compose.service"}}' | sort | xargs; }
 
-# expect_networks PROJECT STORE_SERVICE [NETWORK_PREFIX]
+# expect_store_network NETWORK STORE_SERVICE
+expect_store_network() {
+    expect "the store's network" "oncegate $2" "$(services_on "$1")"
+    expect "whether that is internal" true "$(docker network inspect -f '{{.Internal}}' "$1")"
+}
+
+# expect_networks EXAMPLE_PROJECT STORE_SERVICE
 expect_networks() {
     expect "the default network" api "$(services_on "$1_default")"
-    expect "the API's network" "api oncegate" "$(services_on "$1_${3:-}api")"
-    expect "the store's network" "oncegate $2" "$(services_on "$1_${3:-}store")"
-    expect "whether that is internal" true "$(docker network inspect -f '{{.Internal}}' "$1_${3:-}store")"
+    expect "the API's network" "api oncegate" "$(services_on "$1_api")"
+    expect_store_network "$1_store" "$2"
 }
 
 expect_durable_redis() {
@@ -63,12 +68,10 @@ trial_steps() {
 included_folder() {
     project=$folder/production
     create_project "$project"
-    printf '[store]\nencryption_key = "%s"\nhash_key = "%s"\n' "$(openssl rand -base64 32)" \
-        "$(openssl rand -base64 32)" >>"$project/oncegate/config/oncegate.toml"
     quietly compose up --detach
     wait_for_proxy
 
-    expect_networks production oncegate-redis oncegate-
+    expect_store_network production_oncegate-store oncegate-redis
     expect_durable_redis
     expect_one_execution
     expect_console "$(oncegate token)"
@@ -133,7 +136,7 @@ down_and_up() {
     local token
     token=$(oncegate token)
 
-    quietly compose down
+    quietly compose down --timeout 2
     quietly compose up --detach
     wait_for_proxy
 

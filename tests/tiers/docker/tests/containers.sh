@@ -80,10 +80,9 @@ embedded_store() {
     expect_console "$(docker exec oncegate oncegate token)"
     wait_until 20 "the image's own health check passes" prints healthy field '{{.State.Health.Status}}' oncegate
 
-    # This sends SIGKILL. The next container also shows that the unedited file from `oncegate init` works.
+    # This sends SIGKILL.
     quietly docker rm --force oncegate
-    docker run --rm --network none oncegate init | install -D -m 644 /dev/stdin "$folder/starter/oncegate.toml"
-    start_embedded embedded "${listen[@]}" --volume "$folder/starter:/etc/oncegate:ro"
+    start_embedded embedded "${listen[@]}"
     expect "the retry in a new container" "201 replayed pay_1" "$(pay order-1 '{"amount": 1}')"
     expect "executions" 1 "$(payment_count)"
 

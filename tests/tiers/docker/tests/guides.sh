@@ -1,7 +1,6 @@
 # shellcheck shell=bash disable=SC2034,SC2154
-# Takes the running project in ../shop through both Docker guides, as a reader who has finished the tutorial.
+# Takes the running project in ../shop through both Docker guides.
 
-tutorial=$repository/docs/tutorial.md
 public=https://api.example
 
 # ---- The team's project
@@ -11,8 +10,8 @@ create_shop() {
     cp -R tests/tiers/docker/shop "$shop"
     cp -RL /usr/lib/python3/dist-packages/{gunicorn,pkg_resources} "$shop"
     echo REDIS_PASSWORD=theirs >"$shop/.env"
-    # The last line has no line break, so a careless addition would be joined to it.
-    printf .git >"$shop/.dockerignore"
+    echo .env >"$shop/.gitignore"
+    printf '%s\n' '[user]' 'name = test' 'email = test@example.com' >"$home/.gitconfig"
 
     mkdir "$home/ledger" "$home/tls"
     quietly openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=api.example \
@@ -21,7 +20,7 @@ create_shop() {
     export CURL_HOME=$home
 
     chown -R "$reader:$reader" "$shop" "$home/.curlrc" "$home/tls"
-    quietly enter '(cd ~/shop && git init && git add --all && docker compose up --detach)'
+    quietly enter '(cd ~/shop && git init && git add --all && git commit -m Start && docker compose up --detach)'
 }
 
 sql() { docker exec "$(container db)" psql --quiet --tuples-only --no-align --command "$1"; }
@@ -39,8 +38,12 @@ expect_their_data() {
     expect "when their db and redis started" "$their_start_times" "$(start_times db redis)"
     expect "their row" alice "$(sql 'TABLE customers')"
     expect "the keys in their Redis" cart "$(docker exec "$(container redis)" redis-cli keys '*')"
-    quietly enter 'git diff --exit-code .env compose.override.yaml'
 }
+
+reload_nginx() { quietly docker exec "$(container proxy)" nginx -s reload; }
+
+# check_out REVISION: does what a deploy script does before it runs Compose.
+check_out() { quietly enter "cp .env ~/shop.env; git checkout --force $1; git clean -ffdx; cp ~/shop.env .env"; }
 
 # ---- Payments
 
@@ -60,103 +63,143 @@ retry_order() { proxy=$public retry "$1"; }
 
 expect_ledger() { expect "the ledger" "$(printf '%s\n' "${paid_orders[@]}" | sort)" "$(sort "$home/ledger/orders")"; }
 
-# Retries the guide's payment, and both payments that the tutorial has protected.
+# Expects one more execution of the payment that a guide's `pay` sends.
+count_readers_order() { paid_orders+=("$(enter 'echo "$KEY"')"); }
+
+# Retries the test payment of "Operate with Docker".
 expect_replays() {
     follow "$operations" 'Check that it works'
-    follow_console "$ ~/oncegate-tutorial/pay alice \$FIRST_KEY A-2
-        Idempotency-Status: replayed … pay_3" ''
-    follow_console "$ ~/oncegate-tutorial/pay alice $drill_key A-3
-        Idempotency-Status: replayed … pay_4" ''
     expect_ledger
 }
 
 # ---- Deploy with Docker
 
-tutorial_and_shop() {
+use_production_file() {
+    append "$shop/.env" COMPOSE_FILE=compose.yaml:compose.override.yaml:compose.production.yaml
+}
+
+point_nginx_at_oncegate() {
+    local lookup forwarding
+    lookup=$(printed "$proxies_page" 'set $oncegate')
+    forwarding=$(printed "$proxies_page" 'proxy_pass http://$oncegate')
+
+    sed -i "/listen/a ${lookup//$'\n'/ }
+        /proxy_pass/c ${forwarding//$'\n'/ }
+        /proxy_set_header/d" "$shop/nginx.conf"
+    reload_nginx
+}
+
+# `readme` runs step 1.
+started_beside() {
     open_terminal
+    included=$home/shop-oncegate
+    config=$included/config/oncegate.toml
+
     create_shop
     wait_until 60 "the shop serves" serves 1
     sql "CREATE TABLE customers AS SELECT 'alice'"
     quietly docker exec "$(container redis)" redis-cli set cart full
     their_start_times=$(start_times db redis)
+    site_start_times=$(start_times api proxy)
 
-    quietly enter "$(printed "$tutorial" 'mkdir ~/oncegate-tutorial')"
-    local step
-    for step in 2 3 4 5 6; do
-        follow "$tutorial" "# $step."
-        wait_for_proxy
-    done
-    expect "the tutorial's payments" 4 "$(payment_count)"
-    drill_key=$(enter 'oncegate keys list --search A-3' | grep -oP 'key="\K[^"]+')
+    start_visitor "$public/status"
+    follow "$guide" 'Create the configuration'
+    edit "$config" $'-api:9000\n+api:8000'
+    use_production_file
+    follow "$guide" 'Start oncegate'
 }
 
-# `readme` runs step 1.
-adopted() {
-    local before
-    before=$(start_times api proxy)
-    follow "$guide" 'Copy the folder'
-    follow "$guide" 'Include the folder'
-    follow "$guide" 'Copy your records'
-    expect "when the site started, before it is switched" "$before" "$(start_times api proxy)"
-
-    follow "$guide" 'Send traffic through oncegate'
-    wait_until 30 "the shop serves" serves 1
+# correct DIFF: edits the configuration, and restarts oncegate without waiting for Docker's next health check.
+correct() {
+    edit "$config" "$1"
+    quietly enter 'docker compose restart oncegate'
     wait_until_ready
-    follow "$guide" 'Check that it works'
-    paid_orders=(DOCKER-1)
-    expect_ledger
-
-    expect_their_data
-    expect "their network" "api db proxy redis" "$(services_on shop_default)"
-    expect "the API's network" "api oncegate" "$(services_on shop_oncegate-api)"
-    expect "the API's ports" "" "$(docker port "$(container api)")"
 }
 
-tutorial_records() {
-    expect_replays
-    # These are A-1 from shadow mode, A-2, A-3 and DOCKER-1.
-    expect "records" 4 "$(record_keys | wc -l)"
+# expect_finding TEXT: the private payment must succeed, and the report must show TEXT instead of the guide's line.
+expect_finding() {
+    expect_failure 1 "$1" follow "$guide" 'Test privately'
+    count_readers_order
+    expect_ledger
+}
 
-    expect "the warnings of doctor" "" "$(oncegate doctor 2>&1 | grep -E '^(warn|fail|error)')"
-    expect "warnings in the log" "" "$(docker logs "$(container oncegate)" 2>&1 | grep -iE 'warn|"level":"error')"
+# The shop names its user at /account, in the field user_id.
+mistakes_shown() {
+    expect_failure 1 api:8000 follow "$guide" 'Test privately'
+
+    correct $'-api:8000\n+api:9000'
+    expect_finding 404
+
+    correct $'-GET /me\n+GET /account'
+    expect_finding json:/id
+
+    correct $'-json:/id\n+json:/user_id\n@@\n-"/api/payments"\n+"/payments"'
+    expect_finding /api/payments
+
+    correct $'-"/payments"\n+"/api/payments"'
+}
+
+expect_clean_doctor() { expect "the lines of doctor" "" "$(oncegate doctor 2>&1 | grep -v '^ok')"; }
+
+adopted() {
+    expect_clean_doctor
+    follow "$guide" 'Test privately'
+    count_readers_order
+
+    point_nginx_at_oncegate
+    quietly enter 'git add --all && git commit -m "Use oncegate"'
+    follow "$guide" 'Enforce'
+    follow "$guide" 'Check that it works'
+    count_readers_order
+    expect_ledger
+    expect_clean_doctor
+
+    stop_visitor
+    quietly serves 1
+    expect "when the site started" "$site_start_times" "$(start_times api proxy)"
+    expect_their_data
 }
 
 secrets_stay_private() {
-    expect "oncegate's files in the API's image" "" \
-        "$(docker cp "$(container api):/app" - | tar -t | grep oncegate)"
-    expect "the files that Git would add" \
-        "$(echo oncegate/{.gitignore,config/{.gitkeep,oncegate.toml},services.yaml})" \
-        "$(enter 'git ls-files --others --exclude-standard' | xargs)"
-    expect "secrets that every user can read" "" "$(find "$shop"/oncegate/{.env,config/*.key} -perm -o=r)"
+    expect "secrets that every user can read" "" "$(find "$included"/{.env,config/*.key} -perm -o=r)"
+    expect "the keys' owners" "$reader:65532" "$(stat -c %u:%g "$included"/config/*.key | sort -u)"
 }
 
-proxy_names_the_api() {
-    edit nginx.conf $'-oncegate:8080\n+api:9000'
-    quietly enter 'docker compose restart proxy'
-    wait_until 30 "the shop serves" serves 1
+run_cron_lines() { as_reader sh -c "$(sed -n 's|^\*/5 \* \* \* \* ||p' "$guide")" </dev/null 2>&1; }
 
-    expect_failure 1 '201 Created' follow_console "$(printed "$guide" '$ pay_in_public')" ''
-    paid_orders+=(DOCKER-1)
+cron_reports() { [[ $(run_cron_lines) == *"$1"* ]]; }
 
-    edit nginx.conf $'-api:9000\n+oncegate:8080'
-    quietly enter 'docker compose restart proxy'
-    expect_replays
-}
+cron_lines() {
+    expect "the output without a problem" "" "$(run_cron_lines)"
 
-run_cron_line() { as_reader sh -c "$(printed "$guide" '* * *' | cut -d ' ' -f 6-)" </dev/null 2>&1; }
-
-cron_reports() { [[ $(run_cron_line) == *"$1"* ]]; }
-
-cron_line() {
-    expect "the output without a problem" "" "$(run_cron_line)"
-
-    stop oncegate-redis
-    wait_until 30 "the line reports the store" cron_reports store
+    stop oncegate-redis -t 0
+    wait_until 30 "cron reports the store" cron_reports store
     start oncegate-redis
     wait_until_ready
 }
 
+checked_out() {
+    check_out HEAD~
+    reload_nginx
+    wait_until 30 "cron reports the proxy" cron_reports 'Payments do not reach oncegate'
+
+    check_out -
+    reload_nginx
+    quietly enter 'docker compose restart oncegate'
+    wait_until 30 "cron is silent" prints '' run_cron_lines
+    follow_console "$ pay $public/api/payments
+        Idempotency-Status: replayed" ''
+}
+
 # ---- Operate with Docker
+
+new_shell() {
+    start_shell
+    quietly enter 'cd ~/shop'
+    follow "$operations" 'Make a test payment'
+    count_readers_order
+    expect_replays
+}
 
 failed_pull() {
     local before
@@ -181,7 +224,7 @@ gunicorn_deployed() {
     deploy=$!
     while kill -0 "$deploy" 2>/dev/null; do
         orders+=("deploy-${#orders[@]}")
-        start_order "${orders[-1]}" '"seconds": 3'
+        start_order "${orders[-1]}" '"seconds": 4'
         sleep 1
     done
     wait "$deploy"
@@ -196,16 +239,16 @@ gunicorn_deployed() {
 }
 
 upgraded() {
-    local old_image before config=oncegate/config/oncegate.toml
+    local old_image before
     old_image=$(field '{{.Image}}' "$(container oncegate)")
     before=$(start_times oncegate)
 
     # Only doctor finds this mistake, with which the new container would not start.
-    edit "$config" $'-json:/id\n+json:/other'
+    edit "$config" $'-json:/user_id\n+json:/other'
     expect_failure 1 'fail  store configuration' follow "$operations" 'Upgrade oncegate'
     expect "when oncegate started, after doctor has failed" "$before" "$(start_times oncegate)"
 
-    edit "$config" $'-json:/other\n+json:/id'
+    edit "$config" $'-json:/other\n+json:/user_id'
     quietly enter "$(printed "$operations" 'oncegate doctor')"
     [[ $(field '{{.Image}}' "$(container oncegate)") != "$old_image" ]] || fail "the old image still runs"
     expect_replays
@@ -214,7 +257,7 @@ upgraded() {
 
 password_rotated() {
     local old_password
-    old_password=$(cut -d = -f 2 "$shop/oncegate/.env")
+    old_password=$(cut -d = -f 2 "$included/.env")
 
     start_slow_order new-password
     follow "$operations" "Rotate Redis's password"
@@ -224,7 +267,7 @@ password_rotated() {
 }
 
 key_rotated() {
-    local config=oncegate/config/oncegate.toml restart
+    local restart
     restart=$(printed "$operations" 'restart oncegate')
     follow "$operations" 'Rotate the encryption key'
     expect_replays
@@ -238,44 +281,140 @@ key_rotated() {
     expect "an earlier payment" "409 unknown outcome-unknown" "$(retry_order new-password)"
 
     edit "$config" $'-,]\n+, "${file:oncegate.key}"]'
+    expect_failure 1 'NOT applied until a restart' follow_console "$(printed "$operations" replayed)" ''
     quietly enter "$restart"
     expect_replays
 }
 
+stopped_and_started() {
+    local page=$repository/docs/guides/start-and-stop.md
+    start_slow_order stopped
+    quietly enter "$(printed "$page" 'compose stop' | head -n 1)"
+    expect "the running payment" "201 executed stopped" "$(response_to stopped)"
+    cron_reports 'not running' || fail "cron does not report that oncegate has stopped"
+    quietly enter "$(printed "$page" 'compose run')"
+
+    quietly enter "$(printed "$page" 'compose stop')"
+    expect_replays
+}
+
+# A reboot stops the engine, which signals all containers at once.
+rebooted() {
+    local order
+    for order in reboot-{1..5}; do start_order "$order" '"seconds": 1'; done
+    wait_until 20 "the API pays" prints 5 grep -c reboot "$home/ledger/orders"
+
+    stop_engine
+    start_engine
+    chgrp "$reader" "$folder/socket"
+    wait_until 60 "the shop serves" serves 2
+    their_start_times=$(start_times db redis)
+
+    expect_replays
+    for order in reboot-{1..5}; do
+        expect "a retry" "201 replayed $order" "$(retry_order "$order")"
+    done
+}
+
 steps_repeated() {
-    cp -R "$shop/oncegate" "$folder/before"
-    # Some versions of `cp -n` fail when they skip a file.
-    enter "$(printed "$guide" 'cp -Rn')" >/dev/null || true
+    cp -R "$included" "$folder/before"
+    expect_failure 1 'not empty' follow "$guide" 'Create the configuration'
     expect_failure 1 new.key enter "$(printed "$operations" 'set -C')"
 
-    quietly diff -r "$folder/before" "$shop/oncegate"
+    quietly diff -r "$folder/before" "$included"
     secrets_stay_private
 }
 
 removed() {
     local id
+    start_visitor "$public/status"
     start_order lost '"drop_response": true'
     expect "a payment" "502 unknown outcome-unknown" "$(response_to lost)"
-    expect_failure 1 '"lost"' follow "$operations" 'Resolve the unknown outcomes'
 
+    start_slow_order last
+    quietly enter 'git checkout HEAD~ nginx.conf'
+    reload_nginx
+    expect "the running payment" "201 executed last" "$(response_to last)"
+
+    expect_failure 1 '"lost"' follow "$operations" 'Resolve the unknown outcomes'
     id=$(grep -oE '^[0-9a-f]{8,}' "$home/output")
     quietly oncegate keys resolve "$id" --executed --status 201 --body '{"id": "lost"}' --reason 'It is in the ledger'
     follow "$operations" 'Resolve the unknown outcomes'
 
-    start_slow_order last
-    quietly enter "$(printed "$operations" 'stop oncegate')"
-    expect "the running payment" "201 executed last" "$(response_to last)"
-    cron_reports 'not running' || fail "the cron line does not report that oncegate has stopped"
-
-    quietly enter 'git checkout compose.yaml nginx.conf'
-    quietly enter "$(printed "$operations" remove-orphans)"
-    wait_until 30 "the shop serves" serves 2
+    quietly enter 'sed -i /COMPOSE_FILE/d .env'
+    follow "$operations" 'Remove the containers'
+    stop_visitor
     expect "oncegate's containers" "" "$(container oncegate && container oncegate-redis)"
-    quietly docker volume inspect shop_oncegate-redis
 
     start_order unprotected
     expect "a payment without oncegate" "201  unprotected" "$(response_to unprotected)"
     expect_ledger
     expect_their_data
-    quietly enter 'docker compose down'
+
+    # This fails unless the volume has remained.
+    quietly docker volume rm shop_oncegate-redis
+    rm -r "$included"
+}
+
+# ---- Records that exist already
+
+# Makes a payment through an oncegate that runs on the host, with the embedded store.
+pay_through_old_oncegate() {
+    quietly enter 'oncegate init ~/old-oncegate && cd ~/old-oncegate'
+    quietly enter "sed -i 's|:9000|:8000|; s|\"shadow|\"enforce|; s|/me|/account|; s|:/id|:/user_id|' oncegate.toml"
+    quietly enter 'ONCEGATE_LISTEN=127.0.0.1:8081 oncegate run >log 2>&1 &'
+    wait_until 30 "the old oncegate is ready" get "$admin/readyz"
+
+    public=http://127.0.0.1:8081 start_order before-move
+    expect "the payment" "201 executed before-move" "$(response_to before-move)"
+}
+
+moved_in() {
+    local copy move
+    copy=$(printed "$guide" 'OLD=')
+    move=$(printed "$guide" 'oncegate migrate')
+    pay_through_old_oncegate
+
+    follow "$guide" 'Create the configuration'
+    quietly enter "$copy"
+    edit "$config" $'-127.0.0.1:8000\n+api:9000'
+    expect_failure 1 'not empty' enter "$copy"
+    secrets_stay_private
+
+    use_production_file
+    expect_failure 73 'in use' enter "$move"
+    expect "oncegate's container after a failed move" "" "$(container oncegate)"
+
+    quietly enter 'kill $!; wait $!'
+    quietly enter "$move"
+    wait_until_ready
+    point_nginx_at_oncegate
+    wait_until 30 "cron is silent" prints '' run_cron_lines
+    expect "the retry" "201 replayed before-move" "$(retry_order before-move)"
+    expect_ledger
+}
+
+restored() {
+    local restore
+    restore=$(printed "$operations" appendonly.aof)
+    quietly enter "$(printed "$operations" 'BACKUP=')"
+    expect "cron after the backup" "" "$(run_cron_lines)"
+    start_order after-backup
+    expect "a payment" "201 executed after-backup" "$(response_to after-backup)"
+
+    # The reader forgets the edit at first, so the backup lands in the volume that is in use.
+    quietly enter "$restore"
+    cp "$included/services.yaml" "$folder/services.yaml"
+    edit "$included/services.yaml" "$(printed "$operations" oncegate-restored)"
+    quietly enter "$restore"
+    wait_until 30 "a retry is replayed" prints "201 replayed before-move" retry_order before-move
+
+    crash oncegate-redis
+    wait_until 30 "it is replayed after a restart" prints "201 replayed before-move" retry_order before-move
+    expect "restored records" 1 "$(oncegate keys list | grep -c create-payment)"
+
+    cp "$folder/services.yaml" "$included/services.yaml"
+    quietly enter 'docker compose up --detach --timeout 1'
+    wait_until 30 "the old volume is intact" prints "201 replayed after-backup" retry_order after-backup
+    expect_ledger
 }

@@ -37,7 +37,8 @@ crash() {
         prints "$((restarts + 1)) running" field '{{.RestartCount}} {{.State.Status}}' "$id"
 }
 
-stop() { quietly docker stop "$(container "$1")"; }
+# stop SERVICE [OPTION...]
+stop() { quietly docker stop "${@:2}" "$(container "$1")"; }
 start() { quietly docker start "$(container "$1")"; }
 
 wait_until_ready() { wait_until 20 "the proxy is ready again" oncegate healthcheck --ready; }
@@ -115,7 +116,7 @@ redis_killed() {
 }
 
 redis_stopped() {
-    stop oncegate-redis
+    stop oncegate-redis -t 0
     expect "a payment" "503 not-executed store-unavailable" "$(pay redis-stopped '{"amount": 8}')"
     expect "an earlier payment's retry" "503 not-executed store-unavailable" "$(pay order-1 '{"amount": 1}')"
     expect "executions" 0 "$(executions 8)"
@@ -168,12 +169,7 @@ api_deployed() {
     expect "executions" 1 "$(executions 11)"
 }
 
-# This is what a reboot of the host does to the services.
-engine_restarted() {
-    stop_engine
-    start_engine
-    wait_for_proxy
-
+records_in_redis() {
     expect_earlier_replay
     expect "the ledger" "$(seq 11)" "$(grep -oP '"amount": \K[0-9]+' "$folder/ledger/payments.jsonl")"
 
@@ -190,10 +186,9 @@ accepted_connections() { awk '/^Tcp: [0-9]/ {print $7}' "/proc/$(field '{{.State
 # has_accepted_more_than COUNT CONTAINER
 has_accepted_more_than() { (($(accepted_connections "$2") > $1)); }
 
-# Against the guide's advice, another service joins oncegate's network while payments wait for the API. It has the same
-# port, and passes the health check.
+# Another service joins the network while payments wait for the API. It has the same port, and passes the health check.
 neighbour() {
-    local network=production_oncegate-api address neighbour connections number responses
+    local network=production_default address neighbour connections number responses
     address=$(address_of "$(container api)" "$network")
 
     start_api neighbour bridge
