@@ -1,4 +1,4 @@
-# A trial. For production, include the folder oncegate/ in your own project, as in docs/guides/docker.md.
+# An example. For your own API, start with `oncegate init --compose`, as in docs/guides/docker.md.
 name: oncegate
 services:
   api:                        # It publishes no port, so requests must pass through oncegate.
