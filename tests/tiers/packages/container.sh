@@ -49,7 +49,7 @@ boot() {
     exec_nspawn </dev/null >"$folder/console" 2>&1 &
     container=$!
     wait_until 60 "the container boots" has_booted
-    inside systemctl start systemd-journald.service
+    inside systemctl start systemd-journald.service dbus.service
 }
 
 halt() {

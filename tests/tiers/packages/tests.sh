@@ -46,20 +46,41 @@ listen_on() {
 
 # ---- The guide
 
-# guide_blocks HEADING LANGUAGE: prints the code blocks that are directly below a matching heading.
+# guide_blocks HEADING LANGUAGE [GUIDE]: prints the code blocks that are directly below a matching heading.
 guide_blocks() {
     awk -v heading="^#+ $1" -v fence='```'"$2" '
         /^```/ { in_block = ($0 == fence); next }
         /^##/ { in_section = ($0 ~ heading) }
         in_section && in_block { print; found = 1 }
-        END { exit !found }' docs/guides/systemd.md
+        END { exit !found }' "docs/guides/${3:-systemd}.md"
 }
 
-# as_reader COMMANDS: runs them in the tutorial's directory. The container may have no sudo, and they run as root.
+# as_reader COMMANDS: runs them in /reader, as root, because the container may have no sudo. It also has no proxy at the
+# public address.
 as_reader() {
-    mkdir -p "$root/tutorial"
-    inside env -C /tutorial FIRST_KEY=first sh -ec 'sudo() { "$@"; }; '"$1"
+    local commands=${1//https:\/\/api.example/http://127.0.0.1:8080}
+    mkdir -p "$root/reader"
+    inside env -C /reader sh -ec 'sudo() { "$@"; }; '"$commands"
 }
+
+# follow HEADING [GUIDE]: runs the commands of a section, which must succeed.
+follow() {
+    local commands output
+    commands=$(guide_blocks "$1" sh "${2:-}")
+    output=$(as_reader "$commands" 2>&1) || fail "$title: $output"
+}
+
+# prints_transcript HEADING LANGUAGE: whether the commands of a section print its other lines, in that order.
+prints_transcript() {
+    local transcript commands expected
+    transcript=$(guide_blocks "$1" "$2") || return
+    commands=$(guide_blocks '3. Test' sh && sed -n 's/^\$ //p' <<<"$transcript")
+    expected=$(grep '^[^$]' <<<"$transcript")
+
+    [[ $(as_reader "$commands" | tr -d '\r' | grep -xF -- "$expected") == "$expected" ]]
+}
+
+configuration_checksums() { sha256sum "$config" "$root"/etc/oncegate/oncegate{,-hash}.key; }
 
 # ---- The package managers
 #
@@ -114,7 +135,6 @@ installs() {
     cmp "$root/usr/bin/oncegate" "$artifacts/oncegate"
     inside oncegate man | cmp - <(zcat "$root/usr/share/man/man1/oncegate.1.gz")
     inside oncegate completions bash | cmp - "$root/usr/share/bash-completion/completions/oncegate"
-    expect "the mode of the file for secrets" 600 "$(stat -c %a "$root/etc/oncegate/environment")"
 
     local output
     output=$(inside systemd-analyze verify --man=no oncegate.service 2>&1) || fail "$title: $output"
@@ -138,30 +158,78 @@ carries_the_licences() {
 waits_for_configuration() {
     expect "the service" "inactive disabled" "$(property ActiveState) $(property UnitFileState)"
 
-    inside systemctl start oncegate 2>/dev/null && fail "$title: it starts without upstream.url"
+    inside systemctl start oncegate 2>/dev/null && fail "$title: it starts without a configuration"
     expect "the service" "failed 78" "$(property ActiveState) $(property ExecMainStatus)"
 }
 
+follows_the_guide() {
+    follow '[12]\.'
+    expect "the modes of the keys" "640 640" "$(stat -c %a "$root"/etc/oncegate/*.key | xargs)"
+    prints_transcript '3. Test' console || fail "$title: the private payment fails"
+    wait_until 60 "the report counts the payment" prints_transcript '3. Test' 'console eventually'
+
+    local old new
+    { read -r old && read -r new; } < <(guide_blocks '5. Enforce' diff)
+    sed -i "s/^${old#-}/${new#+}/" "$config"
+    follow '5. Enforce'
+    prints_transcript '6. Check' console || fail "$title: the payment is not executed and then replayed"
+    expect "executions" 2 "$(executions)"
+}
+
+# A reader's shell goes on after a command has failed.
+overwrites_nothing() {
+    local before section commands
+    before=$(configuration_checksums)
+    as_reader 'oncegate init .' >/dev/null 2>&1
+
+    for section in '1. Create' 'Move an instance'; do
+        commands=$(guide_blocks "$section" sh)
+        as_reader "set +e; $commands" >/dev/null 2>&1 || true
+        expect "the files after \"$section\"" "$before" "$(configuration_checksums)"
+    done
+    expect "the service" active "$(property ActiveState)"
+}
+
 serves() {
-    sed -i 's/^#url/url/' "$config"
-    inside systemctl --quiet enable --now oncegate
     expect "a payment" "201 executed" "$(pay order-1)"
     expect "its retry" "201 replayed" "$(pay order-1)"
     expect "the user" oncegate "$(inside stat -c %U "/proc/$(property MainPID)")"
 
     inside oncegate keys list >/dev/null 2>&1 || fail "$title: root cannot use the admin API"
+}
 
-    # --wait and --pipe need D-Bus.
-    local doctor
-    doctor=$(guide_blocks 'Change the configuration' sh)
-    as_reader "${doctor/--wait --pipe/-p Type=oneshot}" || fail "$title: doctor fails as the service's user"
+restarts_only_with_a_valid_file() {
+    follow 'With systemd' start-and-stop
+
+    local pid commands
+    pid=$(property MainPID)
+    commands=$(guide_blocks 'With systemd' sh start-and-stop | grep -v 'systemctl stop')
+    echo 'misspelled = true' >>"$config"
+    as_reader "$commands" >/dev/null 2>&1 && fail "$title: an invalid file is not reported"
+    expect "the process" "$pid" "$(property MainPID)"
+
+    sed -i '/^misspelled/d' "$config"
+    as_reader "$commands; oncegate reload" >/dev/null || fail "$title: a command fails as the service's user"
+    [[ $(property MainPID) != "$pid" ]] || fail "$title: the service was not restarted"
+}
+
+has_a_console() {
+    local token
+    token=$(inside oncegate token)
+    inside systemctl restart oncegate
+    expect "a retry after a restart" "201 replayed" "$(pay order-1)"
+
+    expect "the console" 200 "$(admin_status /ui/)"
+    expect "its data without the token" 401 "$(admin_status /overview)"
+    expect "its data with the token" 200 "$(admin_status /overview -H "Authorization: Bearer $token")"
+    expect "the token, from the file's directory" "$token" "$(inside env -C /etc/oncegate oncegate token)"
+    expect "the files in /etc/oncegate" ".gitignore oncegate-hash.key oncegate.key oncegate.toml" \
+        "$(find "$root/etc/oncegate" -type f -printf '%f\n' | LC_ALL=C sort | xargs)"
 }
 
 reloads() {
     local pid
     pid=$(property MainPID)
-    printf '[[route]]\nname = "pay"\npath = "/api/payments"\nkey.required = true\n' >>"$config"
-    inside systemctl reload oncegate
     expect "a payment without a key" "400 not-executed" "$(pay '')"
 
     echo 'misspelled = true' >>"$config"
@@ -208,48 +276,27 @@ upgrades() {
 }
 
 keeps_the_store() {
-    local pid
-    pid=$(property MainPID)
+    local pid before
+    pid=$(property MainPID) before=$(configuration_checksums)
     "$format" remove
     [[ ! -e $root/usr/bin/oncegate ]] || fail "$title: the binary is still installed"
     inside test ! -e "/proc/$pid" || fail "$title: the service still runs"
     expect "links to the unit" "" "$(find "$root/etc/systemd" -name oncegate.service)"
 
     "$format" purge
-    [[ ! -e $config ]] || fail "$title: the configuration is still installed"
+    expect "the file and the keys" "$before" "$(configuration_checksums)"
 
     "$format" install
-    sed -i 's/^#url/url/' "$config"
     inside systemctl start oncegate
     expect "a retry after a new installation" "201 replayed" "$(pay order-1)"
-    expect "executions: one with the key, and one without" 2 "$(executions)"
+    expect "executions: two in the guide, one with the key, and one without" 4 "$(executions)"
 
     inside systemctl stop oncegate
     expect "the result of a stop" success "$(property Result)"
 }
 
-runs_the_starter_file() {
-    local token
-    rm -r -- "$config" "$root/var/lib/oncegate"
-    inside oncegate init --out /etc/oncegate/oncegate.toml 2>/dev/null
-    inside systemctl start oncegate
-    expect "a payment" "201 executed" "$(pay starter)"
-
-    token=$(inside oncegate token)
-    inside systemctl restart oncegate
-    expect "its retry after a restart" "201 replayed" "$(pay starter)"
-    expect "executions, with the two earlier ones" 3 "$(executions)"
-
-    expect "the console" 200 "$(admin_status /ui/)"
-    expect "its data without the token" 401 "$(admin_status /overview)"
-    expect "its data with the token" 200 "$(admin_status /overview -H "Authorization: Bearer $token")"
-    expect "the token, from the file's directory" "$token" "$(inside env -C /etc/oncegate oncegate token)"
-    expect "the files in /etc/oncegate" "environment oncegate.toml" \
-        "$(find "$root/etc/oncegate" -type f ! -name '*.rpmsave' -printf '%f\n' | sort | xargs)"
-}
-
 accepts_a_change_of_record_ids() {
-    sed -i 's/^scope = .*/scope = ["header:Authorization"]/' "$config"
+    sed -i 's/^scope = .*/scope = ["header:Authorization"]/; /^forward_auth/d' "$config"
     inside systemctl restart oncegate 2>/dev/null && fail "$title: a change of scope is not refused"
 
     guide_blocks 'Accept a change' ini |
@@ -262,34 +309,25 @@ accepts_a_change_of_record_ids() {
     expect "a payment after the change" "201 executed" "$(pay changed)"
 }
 
-takes_over_from_the_tutorial() {
+moves_an_instance() {
     inside systemctl --quiet disable --now oncegate
     rm -r -- "$root/var/lib/oncegate"
+    find "$root/etc/oncegate" -type f -delete
 
-    # The benchmarks' file is the one that the tutorial ends with.
-    cp benches/payment/oncegate.toml "$root/tutorial/"
-    as_reader "$(sed -n '/^cat > pay /,/^chmod/p' docs/tutorial.md)"
+    sed -i 's/^mode = "shadow"/mode = "enforce"/' "$root/reader/oncegate.toml"
+    inside systemd-run --quiet --unit old -p Type=notify /usr/bin/oncegate run /reader/oncegate.toml
+    expect "a payment on the old instance" "201 executed" "$(pay moved)"
 
-    # shellcheck disable=SC2016 # The container's shell expands these variables.
-    local tutorial='
-        for key in oncegate.key oncegate-hash.key; do (umask 077; head -c 32 /dev/urandom | base64 >$key); done
-        oncegate run >oncegate.log 2>&1 & GATE_PID=$!
-        timeout 60 sh -c "until oncegate healthcheck --ready; do sleep 0.1; done"
-        ./pay alice "$FIRST_KEY" A-2
-    '
-    local steps output
-    steps=$(guide_blocks '[0-9]' sh)
-    output=$(as_reader "$tutorial$steps" 2>&1) || fail "$title: $output"
+    local commands output
+    commands=$(guide_blocks 'Move an instance' sh)
+    output=$(as_reader "${commands%sudo oncegate migrate*}" 2>&1) || fail "$title: $output"
+    as_reader "$commands" >/dev/null 2>&1 && fail "$title: the records of a running instance are moved"
+    expect "the service after a failed move" "inactive disabled" "$(property ActiveState) $(property UnitFileState)"
 
-    local transcript line
-    transcript=$(guide_blocks '[0-9]' console)
-    while read -r line; do
-        case $line in
-        '$ '*) output=$(as_reader "${line#'$ '}" </dev/null | tr -d '\r') ;;
-        ?*) grep -qxF -- "$line" <<<"$output" || fail "$title: expected \`$line\` in: $output" ;;
-        esac
-    done <<<"$transcript"
-    expect "executions, with the four earlier ones" 5 "$(executions)"
+    inside systemctl stop old
+    follow 'Move an instance'
+    expect "its retry on the service" "201 replayed" "$(pay moved)"
+    expect "executions, with the five earlier ones" 6 "$(executions)"
 }
 
 # ---- Running them
@@ -320,13 +358,16 @@ for format in deb rpm; do
     check ".$format: installs, and runs the demo" installs
     check ".$format: carries the licences, and the notices of linked code" carries_the_licences
     check ".$format: does not start before it is configured" waits_for_configuration
+    check ".$format: the guide leads from \`oncegate init\` to a replay" follows_the_guide
+    check ".$format: a repeated or wrong step overwrites no key" overwrites_nothing
     check ".$format: serves under $(inside systemctl --version | sed -n '1s/ (.*//; 1p')" serves
+    check ".$format: the printed restart checks the file first" restarts_only_with_a_valid_file
+    check ".$format: the records and the console's token survive a restart" has_a_console
     check ".$format: reloads, and reports an invalid file" reloads
     check ".$format: listens on port 443, and on a Unix socket for one group" listens
     check ".$format: an upgrade restarts the service and keeps the configuration" upgrades
-    check ".$format: removal and purging keep the store" keeps_the_store
-    check ".$format: the unedited file from \`oncegate init\` survives a restart, with a console" runs_the_starter_file
+    check ".$format: removal and purging keep the keys and the store" keeps_the_store
     check ".$format: a change of scope is refused until it is accepted" accepts_a_change_of_record_ids
-    check ".$format: the guide's steps keep the tutorial's records" takes_over_from_the_tutorial
+    check ".$format: the guide's steps keep another instance's records" moves_an_instance
     halt
 done

@@ -221,7 +221,7 @@ fn links_in_messages_alerts_and_comments_resolve() {
         ("config", &["toml", "yaml", "conf"]),
         ("docker", &["toml", "yaml"]),
         ("docs/examples", &["toml", "py", "js"]),
-        ("packaging", &["toml", "service"]),
+        ("packaging", &["service"]),
     ];
 
     let mut broken = Vec::new();

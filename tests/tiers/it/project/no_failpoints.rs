@@ -82,7 +82,6 @@ fn release_builds_do_not_enable_failpoints() {
     );
     files.extend(list_files("docker", "yaml"));
     files.extend(list_files("docker", "toml"));
-    files.extend(list_files("packaging", "toml"));
     files.extend(list_files("packaging", "service"));
     let mut builds = 0;
     for file in files {

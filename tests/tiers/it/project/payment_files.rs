@@ -19,7 +19,7 @@ const ORDER: &str = "A-1017";
 /// Returns the name and the text of each file, including those that a page writes with `cat`.
 fn all_files() -> Vec<(String, String)> {
     let mut files = Vec::new();
-    let shipped = ["config", "docker", "packaging"].map(|dir| list_files(dir, "toml"));
+    let shipped = ["config", "docker"].map(|dir| list_files(dir, "toml"));
     for name in shipped.concat() {
         files.push((name.clone(), read_repo_file(&name)));
     }
