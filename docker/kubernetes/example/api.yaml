@@ -40,6 +40,8 @@ apiVersion: v1
 kind: Service
 metadata:
   name: legacy-api
+  # Sends the traffic through the sidecar from the start. For an API that is already running, follow the guide instead.
+  labels: { oncegate: enabled }
 spec:
   selector: { app: legacy-api }
   ports:

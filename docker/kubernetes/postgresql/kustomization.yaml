@@ -1,5 +1,5 @@
 # The example API with oncegate as its sidecar, and your existing PostgreSQL as the store. Set its address below. See
-# docs/guides/kubernetes.md, and docs/guides/postgresql.md for the role and TLS.
+# docs/guides/kubernetes.md, and docs/guides/postgresql.md for oncegate's own database, its role and TLS.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 

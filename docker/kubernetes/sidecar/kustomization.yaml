@@ -1,4 +1,4 @@
-# Adds oncegate to the Deployment in targets.yaml, and sends the traffic of its Service through it. Requires
+# Adds oncegate to the Deployment in targets.yaml, and sends the traffic of any Service there through it. Requires
 # Kubernetes 1.33 or later (native sidecars). See docs/guides/kubernetes.md.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component

@@ -1,13 +1,10 @@
-# Your Deployment, which gets the sidecar, and your Service, which sends its traffic there. Set their names, and their
-# `namespace` if your manifests have one. The build fails unless both exist. Repeat a document to select more.
+# Your Deployment, which gets the sidecar. Set its name, and its `namespace` if your manifests have one. The build fails
+# unless it exists. Repeat the document to select more.
+#
+# oncegate gets no traffic until you add your Service in the same way. Do that only when every pod has the sidecar, or
+# the Service has no pod to send requests to.
 apiVersion: apps/v1
 kind: Deployment
-metadata:
-  name: legacy-api
-  labels: { oncegate: enabled }
----
-apiVersion: v1
-kind: Service
 metadata:
   name: legacy-api
   labels: { oncegate: enabled }

@@ -42,7 +42,7 @@ class Handler(BaseHTTPRequestHandler):
 
 class Api(Handler):
     def do_GET(self):
-        """Answers health checks and the tutorial's `GET /me`."""
+        """Answers health checks and the starter file's `GET /me`."""
         self.respond(200, {"id": 1})
 
     def do_POST(self):
@@ -121,6 +121,8 @@ class Driver(Handler):
             case ["kill", order_id]:
                 result = attempt(connect(), order_id, kill=True)
                 self.respond(200, {"result": result, "executions": self.ledger[order_id]})
+            case ["pay", order_id]:
+                self.respond(200, attempt(connect(), order_id))
             case ["executions", order_id]:
                 self.respond(200, self.ledger[order_id])
             case _:
