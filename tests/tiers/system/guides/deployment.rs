@@ -3,39 +3,52 @@
 use super::terminal::Terminal;
 use crate::support::page::Page;
 
-/// Asserts that the reader can go on to another guide, and that the API has made `payments`.
-fn expect_tutorial_still_works(terminal: &mut Terminal, payments: usize) {
-    terminal.run("kill -0 $GATE_PID $API_PID");
-    terminal.expect("./pay alice $FIRST_KEY A-2", "Idempotency-Status: replayed");
-    terminal.expect_payments(payments);
+#[test]
+fn load_balancer_reaches_both_ports() {
+    let mut terminal = Terminal::with_own_oncegate();
+
+    // The default listeners do not accept connections to this address.
+    terminal.follow(&Page::guide("deploy").replace("oncegate1", "127.0.0.2"));
+
+    terminal.expect("curl -i http://127.0.0.2:8080/health", "HTTP/1.1 200 OK");
 }
 
 #[test]
-fn production_file_keeps_the_tutorials_records() {
-    let mut terminal = Terminal::after_tutorial();
-    terminal.follow(&Page::guide("deploy"));
-    expect_tutorial_still_works(&mut terminal, 4);
-}
-
-#[test]
-fn new_route_goes_from_shadow_mode_to_enforcing() {
-    let mut terminal = Terminal::after_tutorial();
+fn route_goes_from_shadow_mode_to_enforcing() {
+    let mut terminal = Terminal::open();
     terminal.follow(&Page::guide("shadow-rollout"));
     // The guide makes three payments in shadow mode, and one after enforcing.
-    expect_tutorial_still_works(&mut terminal, 8);
+    terminal.expect_payments(4);
 }
 
 #[test]
-fn payment_is_replayed_over_https() {
-    let mut terminal = Terminal::after_tutorial();
-    terminal.follow(&Page::guide("tls"));
-    expect_tutorial_still_works(&mut terminal, 4);
+fn payment_is_replayed_over_https_and_with_a_client_certificate() {
+    let guide = Page::guide("tls");
+    let mut terminal = Terminal::open();
+
+    terminal.follow(&guide);
+    terminal.expect_payments(1);
+    terminal.expect("curl -i http://127.0.0.1:8080", "HTTP/1.1 400 Bad Request");
+
+    // Repeating a step must not overwrite a key.
+    let checksums = "sha256sum *.key tls/*.key clients/*.key clients/*/*.key";
+    let before = terminal.run(checksums);
+    for block in guide.blocks() {
+        if block.text.contains("-keyout") {
+            terminal.run(&format!("({}) || true", block.text));
+        }
+    }
+    assert_eq!(terminal.run(checksums), before);
 }
 
 #[test]
 fn nginx_tells_a_stopped_api_from_a_lost_response() {
-    let mut terminal = Terminal::after_tutorial();
+    let mut terminal = Terminal::open();
     terminal.install(&["nginx"]);
-    terminal.follow(&Page::guide("reverse-proxies"));
-    expect_tutorial_still_works(&mut terminal, 6);
+
+    // The guide stops the API, which needs a ledger to remember its payments.
+    terminal.follow(&Page::guide("reverse-proxies").replace("python3 ", "LEDGER=ledger python3 "));
+
+    terminal.start("api");
+    terminal.expect_payments(2);
 }
