@@ -116,7 +116,7 @@ pub(in crate::config) struct Rules {
     #[schemars(extend("default" = "30s"))]
     pub(in crate::config) lease: Located<BoundedDuration<1000>>,
     /// Time to keep a record. After that, the same key executes again. Make it longer than your
-    /// clients keep retrying.
+    /// clients keep retrying. A change applies only to new records.
     #[schemars(extend("default" = "24h"))]
     pub(in crate::config) retention: Located<BoundedDuration<1>>,
     /// Treatment of a retry of a request whose outcome is unknown. With `hold`, it gets 409. With

@@ -29,7 +29,7 @@ fn follow_the_guide(backend: &Backend) {
         return;
     };
 
-    let script = &code_blocks("docs/guides/redis.md", "sh")[0];
+    let script = code_blocks("docs/guides/redis.md", "sh").concat();
     let is_setting = |line: &&str| line.starts_with("append") || line.starts_with("maxmemory");
     for line in script.lines().filter(is_setting) {
         let (name, value) = line.split_once(' ').unwrap();

@@ -1,31 +1,30 @@
 //! The guides about stores and their secrets.
 
 use rustix::process::geteuid;
+use tempfile::TempDir;
 
 use super::terminal::Terminal;
-use crate::support::{page::Page, postgres};
+use crate::support::{
+    page::{CONFIG_FILE, Page},
+    postgres,
+};
 
-const RESTART: &str = "kill $GATE_PID; wait $GATE_PID
-    oncegate run >oncegate.log 2>&1 & GATE_PID=$!";
-const RETRY_FIRST_PAYMENT: &str = r#"./pay alice "$FIRST_KEY" A-2"#;
+const EXECUTED: &str = "Idempotency-Status: executed";
 const REPLAYED: &str = "Idempotency-Status: replayed";
 
-#[test]
-fn redis_guide_keeps_the_earlier_payments() {
-    let mut terminal = Terminal::after_tutorial();
+fn terminal_with_redis() -> Terminal {
+    let mut terminal = Terminal::open();
     terminal.install(&["redis-server", "redis-cli"]);
-
-    terminal.follow(&Page::guide("redis"));
-
-    terminal.expect(RETRY_FIRST_PAYMENT, REPLAYED);
-    terminal.expect_payments(5);
+    terminal
 }
 
-#[test]
-fn postgresql_guide_keeps_the_earlier_payments() {
-    let server_dir = postgres::server_dir();
-    let mut terminal = Terminal::after_tutorial();
-    terminal.install(&["setpriv", postgres::program("psql").to_str().unwrap()]);
+/// Starts a server in `server_dir`, to which PostgreSQL's programs log in as an administrator.
+fn terminal_with_postgres(server_dir: &TempDir) -> Terminal {
+    let mut terminal = Terminal::open();
+    terminal.install(&["setpriv"]);
+    for name in ["psql", "createdb", "pg_dump", "pg_restore"] {
+        terminal.install(&[postgres::program(name).to_str().unwrap()]);
+    }
 
     // PostgreSQL refuses to run as root.
     let mut pg_ctl = postgres::program("pg_ctl").display().to_string();
@@ -35,46 +34,240 @@ fn postgresql_guide_keeps_the_earlier_payments() {
     terminal.run(&format!(
         "export PGHOST={dir} PGDATA={dir}/data PGUSER=postgres
          {pg_ctl} initdb -o '--username=postgres --auth-host=scram-sha-256 --no-sync'
-         {pg_ctl} start --log={dir}/log -o '-k {dir}'",
+         {pg_ctl} start --log={dir}/log -o '-k {dir}'
+         trap '{pg_ctl} stop --mode=immediate' EXIT",
         dir = server_dir.path().display()
     ));
+    terminal
+}
 
-    terminal.follow(&Page::guide("postgresql"));
-    // The production file must also work on this store.
-    terminal.follow(&Page::guide("deploy"));
+/// Follows the backup guide after its first step, given the titles of one store's two sections.
+///
+/// The function `pay` must have made the only payment so far.
+fn back_up_and_restore(terminal: &mut Terminal, backup_title: &str, restore_title: &str) {
+    let page = Page::guide("backup");
+    let backup = page.section(backup_title);
+    let restore = page.section(restore_title);
 
-    terminal.expect_payments(5);
-    terminal.run(&format!("{pg_ctl} stop"));
+    terminal.follow(&backup);
+    terminal.expect("(KEY=after-the-backup; pay)", EXECUTED);
+
+    terminal.stop("oncegate");
+    terminal.follow(&restore);
+
+    let (_, rest) = restore.text.split_once("The new URL is `").unwrap();
+    let (url, _) = rest.split_once('`').unwrap();
+    let start = page.section("Start on the restored store");
+    terminal.run(r"sed -i '/^\[store\]/,$ { /^url/d }' oncegate.toml");
+    terminal.follow(&start.replace("file:restored/oncegate.db", url));
+
+    // A repeated command must fail instead of overwriting anything.
+    for section in [backup, restore] {
+        let command = section.blocks().next().unwrap().text;
+        let error = terminal.run(&format!("! ({command})"));
+        assert!(error.contains("exists"), "{error}");
+    }
+
+    terminal.follow(&page.section("Check that it works"));
+    terminal.expect_payments(2);
+
+    // The guide warns of this duplicate, which also shows that the old store is out of use.
+    terminal.expect("(KEY=after-the-backup; pay)", EXECUTED);
+    terminal.expect_payments(3);
 }
 
 #[test]
-fn migration_guide_moves_the_records_and_back() {
-    let mut terminal = Terminal::after_tutorial();
+fn embedded_store_is_backed_up_and_restored() {
+    let mut terminal = Terminal::open();
+
+    terminal.follow(&Page::guide("backup").section("Set up an example"));
+
+    back_up_and_restore(&mut terminal, "Embedded store", "Into a new file");
+}
+
+#[test]
+fn redis_is_set_up_backed_up_and_restored() {
+    let mut terminal = terminal_with_redis();
+
+    terminal.follow(&Page::guide("redis"));
+    terminal.expect_payments(1);
+
+    terminal.stop("second");
+    terminal.run("pay() { pay_at 8080; }");
+    back_up_and_restore(&mut terminal, "Redis", "Into a new Redis");
+
+    // Redis has converted the snapshot, and keeps later writes with it.
+    terminal.restart("restored");
+    terminal.wait_for("pay", REPLAYED);
+    terminal.wait_for("(KEY=after-the-backup; pay)", REPLAYED);
+    terminal.expect_payments(3);
+}
+
+#[test]
+fn postgresql_is_set_up_backed_up_and_restored() {
+    let server_dir = postgres::server_dir();
+    let mut terminal = terminal_with_postgres(&server_dir);
+
+    terminal.follow(&Page::guide("postgresql"));
+    terminal.expect_payments(1);
+
+    terminal.stop("second");
+    terminal.run("pay() { pay_at 8080; }");
+    back_up_and_restore(
+        &mut terminal,
+        "PostgreSQL",
+        "Into a new PostgreSQL database",
+    );
+}
+
+#[test]
+fn migration_guide_moves_the_records() {
+    let mut terminal = Terminal::with_own_oncegate();
 
     terminal.follow(&Page::guide("migrate"));
 
-    terminal.expect(RETRY_FIRST_PAYMENT, REPLAYED);
-    terminal.expect_payments(4);
+    terminal.expect_payments(1);
+}
+
+#[test]
+fn start_after_a_failed_move_uses_the_old_store() {
+    let mut terminal = Terminal::with_own_oncegate();
+    let page = Page::guide("migrate").replace("'file:oncegate.db'", "'file:misspelt.db'");
+    terminal.follow(&page.section("Make a test payment"));
+    terminal.follow(&page.section("Prepare the new configuration"));
+
+    let failed_copy = page
+        .section("Copy the records")
+        .replace("copied … to moved.db, which already had 0", "error…")
+        .replace("$ echo $?\n0", "");
+    terminal.follow(&failed_copy);
+    terminal.follow(&page.section("Start on the new store"));
+
+    assert!(!terminal.file(CONFIG_FILE).contains("moved.db"));
+    terminal.expect("pay", REPLAYED);
+    terminal.expect_payments(1);
 }
 
 #[test]
 fn encryption_guide_replaces_the_key() {
-    let mut terminal = Terminal::after_tutorial();
+    let mut terminal = Terminal::with_own_oncegate();
+    let page = Page::guide("encryption");
 
-    terminal.follow(&Page::guide("encryption"));
-    terminal.start(RESTART);
+    terminal.follow(&page.without("Remove the old key later"));
+    terminal.expect("(KEY=after-the-rotation; pay)", EXECUTED);
+    terminal.follow(&page.section("Remove the old key later"));
 
     // The test has removed the old key without waiting for its records to expire.
-    terminal.expect(RETRY_FIRST_PAYMENT, "HTTP/1.1 409 …\n…outcome-unknown…");
-    terminal.expect(r#"./pay alice "$KEY" ROTATE-1"#, REPLAYED);
-    terminal.expect_payments(5);
+    terminal.expect("pay", "HTTP/1.1 409 …\n…outcome-unknown…");
+    terminal.expect("(KEY=after-the-rotation; pay)", REPLAYED);
+    terminal.expect_payments(2);
 }
 
 #[test]
-fn configuration_guide_changes_no_record_id() {
-    let mut terminal = Terminal::after_tutorial();
+fn check_of_a_key_rotation_shows_a_skipped_restart() {
+    let mut terminal = Terminal::with_own_oncegate();
+    let page = Page::guide("encryption");
+    let skip_restart = |section: Page| section.replace("<!-- restart oncegate -->", "");
+    let expect_warning = |section: Page| {
+        section.replace(
+            "oncegate.toml is unchanged; …",
+            "  [store] is NOT applied until a restart",
+        )
+    };
+    terminal.follow(&page.section("Make a test payment"));
+
+    terminal.follow(&expect_warning(skip_restart(page.section("Add a new key"))));
+    terminal.restart("oncegate");
+
+    // This time, only the order of the keys differs.
+    terminal.follow(&skip_restart(page.section("Encrypt with the new key")));
+    terminal.follow(&expect_warning(page.section("Check that it works")));
+
+    terminal.expect_payments(1);
+}
+
+/// Starts a primary on port 6379, its replica on 6380 and a Sentinel, with the password `OLD`.
+fn start_replicated_redis(terminal: &mut Terminal) {
+    terminal.install(&["redis-server", "redis-cli"]);
+    let serve = |terminal: &mut Terminal, name: &str, settings: &str, flags: &str| {
+        terminal.run(&format!("mkdir ~/{name}; echo '{settings}' >~/{name}/conf"));
+        terminal.serve(name, &format!("cd ~/{name} && redis-server conf {flags}"));
+    };
+
+    let node = "requirepass OLD\nmasterauth OLD\nappendonly yes\nrepl-diskless-sync-delay 0";
+    let replica = format!("{node}\nport 6380\nreplicaof 127.0.0.1 6379");
+    serve(terminal, "primary", node, "");
+    serve(terminal, "replica", &replica, "");
+    terminal.wait_for("redis-cli -a OLD INFO replication", "…state=online…");
+
+    let sentinel = "sentinel monitor mymaster 127.0.0.1 6379 1\nsentinel auth-pass mymaster OLD";
+    serve(terminal, "sentinel", sentinel, "--sentinel");
+}
+
+#[test]
+fn replica_and_sentinel_reconnect_after_a_password_rotation() {
+    let mut terminal = Terminal::with_own_oncegate();
+    let page = Page::guide("encryption");
+    start_replicated_redis(&mut terminal);
+
+    let store = "[store]
+        url = 'redis+sentinel://127.0.0.1:26379/mymaster/0'
+        password = '${file:store-password}'
+        wait_replicas = 1";
+    let config = terminal.file(CONFIG_FILE).replace("[store]", store);
+    terminal.write(CONFIG_FILE, &config);
+    terminal.write("store-password", "OLD");
+    terminal.restart("oncegate");
+    terminal.follow(&page.section("Make a test payment"));
+
+    let steps = page.section("Redis").text;
+    let mut password = "OLD";
+    for step in steps
+        .lines()
+        .filter(|line| line.starts_with(char::is_numeric))
+    {
+        match step.split('`').nth(1).unwrap() {
+            file @ "store-password" => {
+                password = "NEW";
+                terminal.write(file, password);
+            }
+            command @ "oncegate reload" => terminal.expect(command, ""),
+            command if command.starts_with("SENTINEL") => {
+                terminal.expect(&format!("redis-cli -p 26379 {command}"), "OK");
+            }
+            command => {
+                for port in [6379, 6380] {
+                    let client = format!("redis-cli -p {port} -a {password}");
+                    terminal.expect(&format!("echo '{command}' | {client}"), "OK");
+                }
+            }
+        }
+    }
+
+    // A restart closes the connections that logged in earlier, and tests the saved settings.
+    for server in ["oncegate", "sentinel", "replica", "primary"] {
+        terminal.stop(server);
+    }
+    for server in ["primary", "replica", "sentinel", "oncegate"] {
+        terminal.start(server);
+    }
+
+    terminal.expect("redis-cli AUTH OLD", "WRONGPASS …");
+    terminal.wait_for("redis-cli -a NEW CLIENT LIST", "…name=sentinel-…");
+    terminal.expect("pay", REPLAYED);
+    terminal.wait_for("(KEY=after-the-rotation; pay)", EXECUTED);
+    terminal.expect_payments(2);
+}
+
+#[test]
+fn configuration_guide_changes_no_existing_record() {
+    let mut terminal = Terminal::open();
 
     terminal.follow(&Page::guide("configuration-changes"));
 
-    terminal.expect_payments(4);
+    terminal.expect(
+        "oncegate keys show --format json $(oncegate keys list | awk '/completed/ { print $1 }')",
+        r#"…"retention_seconds": 86400.0,"#,
+    );
+    terminal.expect_payments(1);
 }
