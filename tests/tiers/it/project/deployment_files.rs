@@ -9,6 +9,7 @@ use serde_json::Value;
 use crate::support::{
     encryption::{HASH_KEY, KEY},
     page::starter,
+    proxy::run_cli,
     repo::{read_repo_file, subcommands},
 };
 
