@@ -8,7 +8,7 @@ use std::{
 
 use crate::support::{
     client::Req,
-    proxy::{ADMIN_TOKEN, Proxy, ProxyBuilder, run_cli, run_cli_in},
+    proxy::{ADMIN_TOKEN, Proxy, ProxyBuilder, run_cli_in},
     upstream::Upstream,
 };
 

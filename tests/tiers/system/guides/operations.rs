@@ -68,3 +68,17 @@ fn debug_log_explains_a_422_that_is_repeated() {
     terminal.follow(&Page::read("docs/troubleshooting.md").section("`key-reused`"));
     terminal.expect_payments(1);
 }
+
+#[test]
+fn reload_tells_the_old_process_from_a_restarted_one() {
+    let mut terminal = Terminal::with_own_oncegate();
+    terminal.run(r#"echo 'timeout = "3s"' >>oncegate.toml; oncegate doctor"#);
+
+    // A reader may already have tried a reload.
+    for _ in 0..2 {
+        terminal.expect("oncegate reload", "…NOT applied until a restart");
+    }
+
+    terminal.restart("oncegate");
+    terminal.follow(&Page::guide("start-and-stop").section(CHECK));
+}
