@@ -109,11 +109,16 @@ started_beside() {
     follow "$guide" 'Start oncegate'
 }
 
-# correct DIFF: edits the configuration, and restarts oncegate without waiting for Docker's next health check.
-correct() {
-    edit "$config" "$1"
+# Unlike the guide's `up --wait`, this does not wait ten seconds for Docker's health check.
+restart_oncegate() {
     quietly enter 'docker compose restart oncegate'
     wait_until_ready
+}
+
+# correct DIFF: applies an edit of the configuration, and clears the report.
+correct() {
+    edit "$config" "$1"
+    restart_oncegate
 }
 
 # expect_finding TEXT: the private payment must succeed, and the report must show TEXT instead of the guide's line.
@@ -125,18 +130,24 @@ expect_finding() {
 
 # The shop names its user at /account, in the field user_id.
 mistakes_shown() {
-    expect_failure 1 api:8000 follow "$guide" 'Test privately'
+    expect_failure 1 'check upstream.url' follow "$guide" 'Test privately'
 
     correct $'-api:8000\n+api:9000'
-    expect_finding 404
+    expect_finding 'gets a 404 for `GET /me`'
 
     correct $'-GET /me\n+GET /account'
-    expect_finding json:/id
+    expect_finding 'correct `forward_auth.identity`'
 
     correct $'-json:/id\n+json:/user_id\n@@\n-"/api/payments"\n+"/payments"'
-    expect_finding /api/payments
+    expect_finding 'no route protects their path'
 
     correct $'-"/payments"\n+"/api/payments"'
+    expect "a payment with an API key" 201 "$(status_at http://127.0.0.1:9181/api/payments -H 'X-API-Key: live' \
+        -H 'Idempotency-Key: api-key' -d '{"order_id": "api-key"}')"
+    paid_orders+=(api-key)
+    follow_console "$ docker compose exec oncegate oncegate report
+        would have refused 1 of 1" ''
+    restart_oncegate
 }
 
 expect_clean_doctor() { expect "the lines of doctor" "" "$(oncegate doctor 2>&1 | grep -v '^ok')"; }
@@ -182,10 +193,12 @@ checked_out() {
     check_out HEAD~
     reload_nginx
     wait_until 30 "cron reports the proxy" cron_reports 'Payments do not reach oncegate'
+    expect_failure 1 '201 Created' follow_console "$(printed "$guide" replayed)" ''
+    count_readers_order
 
     check_out -
     reload_nginx
-    quietly enter 'docker compose restart oncegate'
+    restart_oncegate
     wait_until 30 "cron is silent" prints '' run_cron_lines
     follow_console "$ pay $public/api/payments
         Idempotency-Status: replayed" ''
@@ -388,7 +401,8 @@ moved_in() {
     quietly enter 'kill $!; wait $!'
     quietly enter "$move"
     wait_until_ready
-    point_nginx_at_oncegate
+    edit nginx.conf $'-api:9000\n+oncegate:9181'
+    reload_nginx
     wait_until 30 "cron is silent" prints '' run_cron_lines
     expect "the retry" "201 replayed before-move" "$(retry_order before-move)"
     expect_ledger
