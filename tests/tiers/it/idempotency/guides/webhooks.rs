@@ -332,7 +332,7 @@ fn each_path_gets_the_same_event_once() {
 
     // A captured delivery cannot be repeated under another spelling of its path.
     proxy.send(&event("/a/")).assert_replayed(201);
-    for path in ["/a//", "//a", "/%61", "/a?x"] {
+    for path in ["/a//", "//a", "/%61", "/A", "/a?x"] {
         proxy
             .send(&event(path))
             .assert_problem(422, "key-reused", "mismatch");
@@ -466,12 +466,13 @@ fn event_does_not_run_again_with_a_second_id_header() {
             delivery("msg_1").header(other, "msg_2"),
             delivery("msg_1").header(own, "msg_2"),
             delivery("msg_2").header(other, "msg_1"),
+            delivery("msg_2").header(&own.replace('-', "_"), "msg_1"),
             delivery("msg_2").header(&other.replace('-', "_"), "msg_1"),
             without_id.clone().header(other, "msg_1"),
         ] {
             assert_eq!(proxy.send(&resent).status, 400, "{sender}");
         }
-        assert_other_content_types_are_refused(&proxy, &delivery("msg_1"));
+        assert_other_content_types_are_refused(&proxy, &delivery("msg_1"), 422);
         assert_eq!(upstream.executions_total(), 1);
 
         // None of the attempts has used up the next event's ID.
@@ -480,9 +481,9 @@ fn event_does_not_run_again_with_a_second_id_header() {
     }
 }
 
-fn assert_other_content_types_are_refused(proxy: &Proxy, delivery: &Req) {
+fn assert_other_content_types_are_refused(proxy: &Proxy, delivery: &Req, untyped_status: u16) {
     let untyped = delivery.clone().without("Content-Type");
-    assert_eq!(proxy.send(&untyped).status, 422);
+    assert_eq!(proxy.send(&untyped).status, untyped_status);
 
     for content_type in [
         "application/x-www-form-urlencoded",
@@ -505,23 +506,80 @@ fn slack_event_does_not_run_again_as_a_form_but_commands_pass() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).route(&recipe("slack")).start();
 
-    // Read as a form, the first event has no ID, and the second has one that a user typed.
+    // Read as a form, the first event has no ID, and the others have a field that a user typed.
     for body in [
         r#"{"event_id":"Ev1"}"#,
         r#"{"event_id":"Ev2","event":{"text":"&event_id=Ev3&"}}"#,
+        r#"{"event_id":"Ev4","event":{"text":"&ssl_check=1&"}}"#,
     ] {
         let event = Req::post("/webhooks/slack").body(body);
         proxy.send(&event).assert_executed(201);
 
-        assert_other_content_types_are_refused(&proxy, &event);
+        assert_other_content_types_are_refused(&proxy, &event, 400);
         proxy.send(&event.key("other")).assert_replayed(201);
+        proxy
+            .send(&Req::post("/webhooks/slack?ssl_check=1").body(body))
+            .assert_problem(422, "key-reused", "mismatch");
     }
-    assert_eq!(upstream.executions_total(), 2);
+    assert_eq!(upstream.executions_total(), 3);
 
     let command = form("slack", "command=%2Fdeploy&text=now");
     proxy.send(&command).assert_unmarked(201);
     proxy.send(&command).assert_unmarked(201);
-    assert_eq!(upstream.executions_total(), 4);
+    assert_eq!(upstream.executions_total(), 5);
+}
+
+/// Bolt for Python or for JavaScript answers each of these unsigned requests with 200.
+#[test]
+fn slack_ssl_check_cannot_use_up_an_event_id() {
+    let upstream = Upstream::start(answer(&[], ""));
+    let proxy = Proxy::builder(&upstream).route(&recipe("slack")).start();
+    let json = |body: &str| Req::post("/webhooks/slack").body(body);
+    let json_and_form = r#" {"event_id":"Ev1","text":"&ssl_check=1&"}"#;
+
+    for forgery in [
+        json(r#"{"event_id":"Ev1","ssl_check":"1"}"#),
+        json(r#"{"event_id":"Ev1","ssl\u005fcheck":"1"}"#),
+        json(r#"{"event_id":"Ev1","ssl_check":null,"ssl_check":"1"}"#),
+        json(json_and_form).without("Content-Type"),
+        form("slack", json_and_form),
+        form("slack", "event_id=Ev1&ssl_check=1"),
+        form("slack", r#"event_id=Ev1&payload={"ssl_check":"1"}"#),
+    ] {
+        proxy.send(&forgery).assert_marked(400, "not-executed");
+    }
+    proxy
+        .send(&form("slack", "ssl_check=1&token=t"))
+        .assert_unmarked(200);
+
+    upstream.set_script(acknowledge(""));
+    let event = json(r#"{"event_id":"Ev1"}"#);
+    proxy.send(&event).assert_executed(200);
+    proxy.send(&event).assert_replayed(200);
+    assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
+fn every_recipe_ignores_the_case_of_its_path() {
+    let file = read_repo_file("docs/examples/webhooks.toml");
+    for route in file.split("[[route]]").skip(1) {
+        assert!(route.contains("\nignore_case = true\n"), "{route}");
+    }
+}
+
+/// Both bodies have the same signature, because Alipay signs the decoded fields, joined by `&`.
+#[test]
+fn alipay_event_does_not_run_again_with_the_next_field_in_its_id() {
+    let upstream = Upstream::start(acknowledge("success"));
+    let proxy = Proxy::builder(&upstream).route(&recipe("alipay")).start();
+
+    proxy
+        .send(&form("alipay", "notify_id=n1&notify_time=1"))
+        .assert_executed(200);
+    proxy
+        .send(&form("alipay", "notify_id=n1%26notify_time%3D1"))
+        .assert_problem(400, "key-invalid", "not-executed");
+    assert_eq!(upstream.executions_total(), 1);
 }
 
 #[test]
