@@ -27,6 +27,9 @@ def encode(data):
 
 
 def create_keys():
+    if KEY_SET.exists():
+        sys.exit(f"{KEY_SET} exists, and may hold your real provider's keys; use another folder")
+
     openssl("genrsa", "-out", PRIVATE_KEY, "2048")
     _, modulus = openssl("rsa", "-in", PRIVATE_KEY, "-noout", "-modulus").decode().split("=")
 

@@ -1,4 +1,4 @@
-"""The tutorial's API, with five more ways to make a payment. Each understands only the requests of its guide.
+"""The example API, with five more ways to make a payment. Each understands only the requests of its guide.
 
     POST /webhooks/stripe      accepts an event with the signature "valid", but loses it if the file "broken" exists
     POST /checkout/preview/    takes an HTML form
@@ -6,9 +6,10 @@
     POST /rpc                  takes a JSON-RPC call
     POST /soap                 takes a SOAP envelope
 
-Listens on 127.0.0.1:9000. LEDGER names a file that keeps the payments across restarts.
+Listens on 127.0.0.1:9000.
 """
 
+import contextlib
 import json
 import runpy
 from http.server import ThreadingHTTPServer
@@ -74,7 +75,7 @@ class Protocols(api.Payments):
 
 
 if __name__ == "__main__":
-    ledger = Path(api.FILE)
-    if ledger.is_file():
-        api.LEDGER.extend(json.loads(line) for line in ledger.read_text(encoding="ascii").splitlines())
-    ThreadingHTTPServer(("127.0.0.1", 9000), Protocols).serve_forever()
+    server = ThreadingHTTPServer(("127.0.0.1", 9000), Protocols)
+    print("example API listening on http://127.0.0.1:9000", flush=True)
+    with contextlib.suppress(KeyboardInterrupt):
+        server.serve_forever()

@@ -15,7 +15,7 @@ pub fn file() -> String {
 }
 
 pub fn enforcing_file() -> String {
-    file().replace("mode = \"shadow\"\n", "")
+    file().replace(r#"mode = "shadow""#, r#"mode = "enforce""#)
 }
 
 /// Applies the printed diff of the optional step to `file`.

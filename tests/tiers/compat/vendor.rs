@@ -9,6 +9,7 @@ use sha2::{Digest, Sha256};
 use crate::{
     support::{
         client::Req,
+        encryption::write_key_files,
         page::Page,
         proxy::Proxy,
         repo::read_repo_file,
@@ -53,6 +54,7 @@ impl Vendor {
             .replace("http://127.0.0.1:9000", &self.api.https_url())
             .replace("127.0.0.1:8082", "127.0.0.1:0");
         fs::write(config.dir().join("oncegate.toml"), file).unwrap();
+        write_key_files(config.dir());
 
         Proxy::spawn_with(&config, &["run", "--admin", "127.0.0.1:0"])
     }

@@ -5,17 +5,11 @@ use std::env;
 use super::terminal::Terminal;
 use crate::support::page::Page;
 
-/// Follows a guide, which must make `payments` payments and leave the tutorial's records usable.
+/// Follows a guide that sets up its own example, and must make `payments` payments.
 fn follow(page: &Page, payments: usize) {
-    let mut terminal = Terminal::after_tutorial();
-
+    let mut terminal = Terminal::open();
     terminal.follow(page);
-
-    terminal.expect(
-        r#"./pay alice-refreshed "$FIRST_KEY" A-2"#,
-        "Idempotency-Status: replayed",
-    );
-    terminal.expect_payments(4 + payments);
+    terminal.expect_payments(payments);
 }
 
 /// Returns the guide about callers with only one of its alternatives.
@@ -46,22 +40,34 @@ fn lookups_identify_callers() {
 #[test]
 fn response_says_why_a_jwt_was_refused() {
     let page = scope_guide("JWTs").replace("idp.example", "other.example");
-    let mut terminal = Terminal::after_tutorial();
+    let mut terminal = Terminal::open();
 
-    terminal.follow(&page.without("Check that it works"));
+    terminal.follow(&page.replace("```console", "```console fragment"));
 
     terminal.expect(
-        r#"./pay "$ALICE" "$(uuid)" SCOPE-1"#,
+        r#"pay "$ALICE""#,
         "HTTP/1.1 401 Unauthorized\n…it is from another issuer…",
     );
-    terminal.expect_payments(4);
+    terminal.expect_payments(0);
+}
+
+#[test]
+fn example_provider_does_not_overwrite_real_keys() {
+    let mut terminal = Terminal::open();
+    terminal.write("jwks.json", "real keys");
+
+    terminal.expect(
+        "! python3 ~/src/oncegate/docs/examples/issue_token.py alice",
+        "jwks.json exists…",
+    );
+    assert_eq!(terminal.file("jwks.json"), "real keys");
 }
 
 /// Returns a command that does what the reader does in the browser.
 fn press_pay(arguments: &str) -> String {
     let path = env::var("PATH").unwrap();
     let packages = concat!(env!("CARGO_TARGET_TMPDIR"), "/../compat/node/node_modules");
-    let script = "$REPO/tests/tiers/system/guides/press_pay.js";
+    let script = "$HOME/src/oncegate/tests/tiers/system/guides/press_pay.js";
     format!("PATH='{path}' NODE_PATH='{packages}' node \"{script}\" {arguments}")
 }
 
@@ -69,24 +75,29 @@ fn press_pay(arguments: &str) -> String {
 fn checkout_page_pays_once_in_chromium() {
     let page = Page::guide("write-a-client");
     let check = page.section("Check that it works");
-    let mut terminal = Terminal::after_tutorial();
+    let [drill, verdict, _] = &check.blocks().collect::<Vec<_>>()[..] else {
+        panic!("the check should have three blocks");
+    };
+    let mut terminal = Terminal::open();
 
     terminal.follow(&page.without("Check that it works"));
     terminal.expect(&press_pay("2"), "201 executed …\n201 replayed …");
 
-    // The reader presses the button between the two blocks of this section.
-    terminal.follow(&check.replace("```console", "```console fragment"));
+    terminal.serve("drill", drill.text);
     terminal.expect(
         &press_pay("1 API=http://127.0.0.1:8090 Order=WEB-2"),
         "201 replayed …",
     );
-    terminal.follow(&check.replace("```sh", "```sh fragment"));
-    terminal.expect_payments(6);
+    terminal.follow(&check.replace("server=drill", "fragment"));
+    terminal.expect("cat ~/drill.log", verdict.text);
+    terminal.expect_payments(2);
 }
 
 #[test]
 fn cancellation_blocks_only_the_delayed_payment() {
-    follow(&Page::guide("give-up"), 1);
+    let mut terminal = Terminal::with_own_oncegate();
+    terminal.follow(&Page::guide("give-up"));
+    terminal.expect_payments(1);
 }
 
 #[test]

@@ -3,25 +3,38 @@
 use super::terminal::Terminal;
 use crate::support::page::Page;
 
-/// The guides that continue the tutorial, and how many payments each makes.
-const GUIDES: [(&str, usize); 5] = [
+/// The guides that add a route, and how many payments each makes.
+const GUIDES: [(&str, usize); 4] = [
     ("webhooks", 2),
-    ("key-sources", 1),
     ("graphql", 1),
     ("json-rpc", 1),
     ("soap", 1),
 ];
 
-fn follow_after_tutorial(guides: &[(&str, usize)]) {
-    let mut terminal = Terminal::after_tutorial();
-    let mut total = 4;
+const EARLIER_PAYMENT: &str = r#"curl -si http://127.0.0.1:8080/api/payments \
+    -H 'Authorization: Bearer alice' -H 'Idempotency-Key: earlier' -d '{"amount": 1}'"#;
 
-    for (guide, payments) in guides {
+#[test]
+fn each_guide_sets_up_its_own_example() {
+    for (guide, payments) in GUIDES {
+        let mut terminal = Terminal::open();
         terminal.follow(&Page::guide(guide));
-        terminal.expect(
-            r#"./pay alice "$FIRST_KEY" A-2"#,
-            "Idempotency-Status: replayed",
-        );
+        terminal.expect_payments(payments);
+    }
+}
+
+#[test]
+fn routes_can_be_added_to_an_oncegate_that_has_records() {
+    const SETUP: &str = "Set up an example";
+
+    let mut terminal = Terminal::open();
+    terminal.follow(&Page::guide("webhooks").section(SETUP));
+    terminal.expect(EARLIER_PAYMENT, "Idempotency-Status: executed");
+    let mut total = 1;
+
+    for (guide, payments) in GUIDES {
+        terminal.follow(&Page::guide(guide).without(SETUP));
+        terminal.expect(EARLIER_PAYMENT, "Idempotency-Status: replayed");
 
         total += payments;
         terminal.expect_payments(total);
@@ -29,15 +42,14 @@ fn follow_after_tutorial(guides: &[(&str, usize)]) {
 }
 
 #[test]
-fn each_guide_continues_the_tutorial_and_keeps_its_records() {
-    for guide in GUIDES {
-        follow_after_tutorial(&[guide]);
-    }
-}
+fn new_key_source_keeps_earlier_records() {
+    let mut terminal = Terminal::with_own_oncegate();
+    terminal.expect(EARLIER_PAYMENT, "Idempotency-Status: executed");
 
-#[test]
-fn guides_can_be_followed_in_a_row() {
-    follow_after_tutorial(&GUIDES);
+    terminal.follow(&Page::guide("key-sources"));
+
+    terminal.expect(EARLIER_PAYMENT, "Idempotency-Status: replayed");
+    terminal.expect_payments(2);
 }
 
 #[test]

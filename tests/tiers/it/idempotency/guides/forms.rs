@@ -251,6 +251,9 @@ fn optional_step_refuses_a_rewritten_cookie() {
 
     let late_click = proxy.send(&form("rewritten", "token=a"));
     assert_eq!(late_click.problem_type(), "caller-changed");
+
+    let without_field = proxy.send(&form("first", "item=1"));
+    assert_eq!(without_field.problem_type(), "key-missing");
     assert_eq!(shop.executions(CHECKOUT), 1);
 }
 
@@ -399,5 +402,25 @@ fn hidden_field_is_one_order_although_the_shop_rewrites_its_cookie() {
 
     let late_click = proxy.send(&form("rewritten", "submission_id=a"));
     assert_eq!(late_click.problem_type(), "caller-changed");
+
+    let without_field = proxy.send(&form("first", "item=1"));
+    assert_eq!(without_field.problem_type(), "key-missing");
+    assert_eq!(shop.executions(CHECKOUT), 1);
+}
+
+#[test]
+fn inertia_redirect_is_replayed_with_its_location() {
+    let shop = Upstream::start(Script::on_request(|exchange| {
+        exchange.execute();
+        exchange.respond(409, &[("X-Inertia-Location", "/done")], b"");
+    }));
+    let proxy = enforce_with(&shop, &["outcome.store = [409]"]);
+    let click = form("alice", "item=1");
+
+    proxy.send(&click).assert_executed(409);
+    let replay = proxy.send(&click);
+
+    replay.assert_replayed(409);
+    assert_eq!(replay.header("X-Inertia-Location"), Some("/done"));
     assert_eq!(shop.executions(CHECKOUT), 1);
 }
