@@ -66,11 +66,16 @@ pub fn list_files(dir: &str, extension: &str) -> Vec<String> {
     files
 }
 
-/// Returns the contents of a Markdown page's fenced code blocks in the given language.
-pub fn code_blocks(page: &str, language: &str) -> Vec<String> {
+/// Returns the contents of a page's code blocks of one kind, such as `sh` or `toml fragment`.
+pub fn code_blocks(page: &str, kind: &str) -> Vec<String> {
+    let (language, label) = match kind.split_once(' ') {
+        Some((language, label)) => (language, Some(label)),
+        None => (kind, None),
+    };
+
     Page::read(page)
         .blocks()
-        .filter(|block| block.language == language && block.label.is_none())
+        .filter(|block| block.language == language && block.label == label)
         .map(|block| block.text.to_owned())
         .collect()
 }
