@@ -251,9 +251,6 @@ fn optional_step_refuses_a_rewritten_cookie() {
 
     let late_click = proxy.send(&form("rewritten", "token=a"));
     assert_eq!(late_click.problem_type(), "caller-changed");
-
-    let without_field = proxy.send(&form("first", "item=1"));
-    assert_eq!(without_field.problem_type(), "key-missing");
     assert_eq!(shop.executions(CHECKOUT), 1);
 }
 

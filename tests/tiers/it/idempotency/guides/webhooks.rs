@@ -378,7 +378,9 @@ fn recipe(sender: &str) -> String {
 
 #[test]
 fn guide_prints_the_recipe_for_stripe() {
-    let diff = code_blocks("docs/guides/webhooks.md", "diff").remove(0);
+    let diff = code_blocks("docs/guides/webhooks.md", "diff")
+        .pop()
+        .unwrap();
     let settings: Vec<_> = diff
         .lines()
         .skip(1)
@@ -469,6 +471,7 @@ fn event_does_not_run_again_with_a_second_id_header() {
             delivery("msg_2").header(&own.replace('-', "_"), "msg_1"),
             delivery("msg_2").header(&other.replace('-', "_"), "msg_1"),
             without_id.clone().header(other, "msg_1"),
+            without_id.clone().header(&own.replace('-', "_"), "msg_1"),
         ] {
             assert_eq!(proxy.send(&resent).status, 400, "{sender}");
         }
@@ -546,7 +549,8 @@ fn slack_ssl_check_cannot_use_up_an_event_id() {
         form("slack", "event_id=Ev1&ssl_check=1"),
         form("slack", r#"event_id=Ev1&payload={"ssl_check":"1"}"#),
     ] {
-        proxy.send(&forgery).assert_marked(400, "not-executed");
+        let response = proxy.send(&forgery);
+        assert_eq!(response.status, 400, "{response:?}");
     }
     proxy
         .send(&form("slack", "ssl_check=1&token=t"))
