@@ -50,12 +50,6 @@ impl Terminal {
         terminal
     }
 
-    pub(super) fn after_tutorial() -> Self {
-        let mut terminal = Self::open();
-        terminal.follow(&Page::tutorial());
-        terminal
-    }
-
     /// Opens a terminal in the home directory, with no variables and nothing running.
     pub(super) fn open() -> Self {
         let home = tempfile::tempdir().unwrap();
