@@ -43,16 +43,16 @@ impl From<OpenError> for AppError {
     }
 }
 
+const AFTER_REFUSAL: &str = "keeping the previous configuration. oncegate may be unable to start \
+                             with this file, so correct or restore it, and reload";
+
 /// Why a reload was not applied.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ReloadError {
-    #[error("the file is not valid; keeping the previous configuration")]
+    #[error("the file is not valid; {AFTER_REFUSAL}")]
     Invalid(Diagnostics),
-    /// The configuration does not set `store.url`, although it has to.
-    #[error("{0}")]
-    NoStore(&'static str),
     /// The file cannot be read in time, or the running instance cannot apply it.
-    #[error("{0}; keeping the previous configuration")]
+    #[error("{0}; {AFTER_REFUSAL}")]
     Rejected(String),
 }
 
@@ -66,7 +66,7 @@ impl ReloadError {
                 let rendered = diagnostics.render(use_color);
                 format!("{self}\n\n{}", rendered.trim_end())
             }
-            Self::NoStore(_) | Self::Rejected(_) => self.to_string(),
+            Self::Rejected(_) => self.to_string(),
         }
     }
 }

@@ -63,7 +63,7 @@ impl App {
         // In a container or in Kubernetes, `store.url` must be set explicitly.
         source
             .check_store_is_set(loaded.has_store_url)
-            .map_err(ReloadError::NoStore)?;
+            .map_err(|reason| ReloadError::Rejected(reason.to_owned()))?;
 
         let new = &loaded.settings;
         self.check_leases(new)?;

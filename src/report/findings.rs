@@ -60,6 +60,7 @@ pub(super) enum Kind<'a> {
         detected_at: WallMillis,
     },
     Bypassed(u64),
+    ReloadFailed,
     Unresolved(u64),
     #[strum(serialize = "unresolved")]
     LongUnresolved(UnknownCount),
@@ -110,6 +111,7 @@ impl Kind<'_> {
             }
             Self::ProbeInconclusive(count) => (*count >= MIN_INCONCLUSIVE).then_some(Error),
             Self::LongUnresolved(_)
+            | Self::ReloadFailed
             | Self::ProbeMissed
             | Self::ProbeControl
             | Self::ReleasedButExecuted(_) => Some(Error),
@@ -183,6 +185,9 @@ impl Instance<'_> {
             kinds.extend(results.into_iter().map(Kind::HealthCheck));
         }
 
+        if proxy.metrics.has_last_reload_failed() {
+            kinds.push(Kind::ReloadFailed);
+        }
         kinds.extend(config.routes.is_all_off().then_some(Kind::AllOff));
         kinds.extend([
             Kind::unresolved(&self.checks),
@@ -247,6 +252,7 @@ impl Finding<'_> {
         match &self.kind {
             Kind::Fault(fault, _) => Some(fault.party()),
             Kind::ApiRefusing(_) => Some(Party::Api),
+            Kind::ReloadFailed => Some(Party::Oncegate),
             Kind::DataLoss { .. } => Some(Party::Store),
             _ => None,
         }

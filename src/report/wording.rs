@@ -147,6 +147,7 @@ impl Kind<'_> {
                 format!("was found to have lost records at {time}")
             }
             Self::Bypassed(count) => requests(count, "bypassed the store in the last 24 hours"),
+            Self::ReloadFailed => "refused a reload, and may be unable to restart".to_owned(),
             Self::Unresolved(count) => pluralize(count, "unknown outcome") + " to resolve",
             Self::LongUnresolved(unknown) => {
                 let bound = if unknown.is_complete { "" } else { "at least " };
@@ -208,6 +209,9 @@ impl Kind<'_> {
                 "retries of earlier requests execute again, so check the API for duplicates"
             }
             Self::Bypassed(_) => "those left no record, so check the API for duplicates",
+            Self::ReloadFailed => {
+                "correct or restore the file, and run `oncegate reload`, which shows any error"
+            }
             Self::Unresolved(_) | Self::LongUnresolved(_) => {
                 "use the console or `oncegate keys` (docs/guides/unknown-outcomes.md)"
             }

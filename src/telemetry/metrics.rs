@@ -230,6 +230,10 @@ impl Metrics {
         }
     }
 
+    pub(crate) fn has_last_reload_failed(&self) -> bool {
+        self.reload_successful.get() == 0
+    }
+
     /// Replaces all certificate expiry gauges. Each item has the section of the configuration that
     /// names a certificate, such as `server.tls`, and that certificate's expiry in Unix seconds.
     pub fn set_certificate_expiry<'a>(&self, expiry_times: impl Iterator<Item = (&'a str, i64)>) {

@@ -277,7 +277,7 @@ fn reload_preserves_route_counters_and_reports_its_result() {
 
     std::fs::write(proxy.config.file(), "nonsense").unwrap();
     proxy.sighup();
-    proxy.wait_event("not reloaded: the file is not valid; keeping the previous configuration");
+    proxy.wait_log_text("not reloaded: the file is not valid; keeping the previous configuration");
     let scrape = Scrape::fetch(&proxy);
     assert_eq!(scrape.get("oncegate_config_last_reload_successful"), 0.0);
     assert_eq!(

@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::support::{
     client::Req,
     proxy::{ADMIN_TOKEN, CliOutput, Proxy, ProxyBuilder},
+    report::{failing_kinds, fetch},
     sync::Latch,
     upstream::{Script, Upstream},
 };
@@ -356,6 +357,31 @@ fn reload_command_prints_the_errors_of_the_instance() {
         output.code == 1 && output.stderr.contains("shutting down"),
         "{output:?}"
     );
+}
+
+#[test]
+fn refused_reload_fails_the_check_until_one_succeeds() {
+    let proxy = Proxy::builder(&Upstream::payments()).start();
+    let expect_refusal = |message: &str| {
+        assert!(
+            message.contains("correct or restore it, and reload"),
+            "{message}"
+        );
+        assert_eq!(failing_kinds(&fetch(&proxy)), ["reload-failed"]);
+
+        proxy.reload(&proxy.config).unwrap();
+        proxy.expect_no_problem();
+    };
+
+    for line in ["retension = '1h'", "scope = []"] {
+        let refused = proxy.config.clone().defaults(line);
+        expect_refusal(&proxy.reload(&refused).unwrap_err());
+        expect_refusal(&proxy.reload_command(&refused.toml(), &[]).stderr);
+
+        refused.write();
+        let response = Req::post("/reload").auth(ADMIN_TOKEN).send(proxy.admin());
+        expect_refusal(&response.text());
+    }
 }
 
 #[test]
