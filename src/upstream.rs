@@ -58,7 +58,9 @@ pub(crate) use self::{
     body::{UpstreamBody, check_http2_end},
     endpoint::Endpoint,
     error::{ConnectError, SendError, SendState},
-    health_check::{Availability, CheckResult, Monitor, Trial, TrialResult, WaitState},
+    health_check::{
+        Availability, CheckAnswer, CheckResult, Monitor, Trial, TrialResult, WaitState,
+    },
     http1::tracked_io::WriteProgress,
     last_address::LastAddress,
     permits::UpstreamPermit,

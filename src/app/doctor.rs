@@ -18,7 +18,7 @@ pub(crate) use crate::store::{
 use crate::{
     admin::token_file::{TokenFile, TokenFileError},
     config::Settings,
-    proxy::protect::forward_auth::look_up_stranger,
+    proxy::protect::forward_auth::{StrangerLookup, look_up_stranger},
     runtime::descriptors,
     store::{
         self, Location,
@@ -159,21 +159,25 @@ async fn check_forward_auth(settings: &Settings) -> Vec<Finding> {
         }
 
         findings.push(match lookup {
-            Ok(answer) if answer.has_identity => Finding::error(
+            Ok(StrangerLookup::Identified) => Finding::error(
                 check,
                 format!("{name} gives an ID to an invented credential"),
                 "make the endpoint answer 401; everyone with that ID shares stored responses, and \
                  can get a false `cancelled`",
             ),
-            Ok(answer) if !answer.is_refusal => Finding::warning(
+            Ok(StrangerLookup::Inconclusive(status)) => Finding::warning(
                 check,
-                format!("cannot test {name}: it answered {}", answer.status.as_u16()),
+                format!("cannot test {name}: it answered {}", status.as_u16()),
                 "check forward_auth.request, and make the endpoint answer 401 to an invalid \
                  credential; if the API requires its public host, make upstream.health_uri a URL \
                  with that host",
             ),
-            Ok(answer) => {
-                let status = answer.status.as_u16();
+            Ok(StrangerLookup::Failed(answer)) => {
+                let message = format!("cannot test {name}: it {answer}");
+                Finding::warning(check, message, answer.remedy())
+            }
+            Ok(StrangerLookup::Refused(status)) => {
+                let status = status.as_u16();
                 let message = format!("{name} gives no ID to an invented credential ({status})");
                 Finding::ok(check, message)
             }

@@ -12,7 +12,7 @@ use crate::{
         unresolved::UnknownCount,
         usage::{FILLING_RATIO, NEARLY_FULL_RATIO},
     },
-    upstream::{CheckResult, Upstream},
+    upstream::{CheckAnswer, CheckResult, Upstream},
 };
 
 /// A shorter outage of the API is only a warning, because every deploy can cause one.
@@ -42,6 +42,8 @@ pub(crate) enum FailedCheck {
     Descriptors {
         age: Duration,
     },
+    /// The API is down because this health check leads back to oncegate.
+    Loop(CheckResult),
     /// The latest connection to an API without `health_uri` has failed.
     ApiConnection,
     ApiDown {
@@ -67,6 +69,7 @@ impl FailedCheck {
             Self::Suspended(reason) => reason.fault(),
             Self::StoreUsage { .. } => Fault::StoreFilling,
             Self::Descriptors { .. } => Fault::OutOfDescriptors,
+            Self::Loop(_) => Fault::Loop,
             Self::ApiConnection | Self::ApiDown { .. } | Self::ApiWasDown { .. } => {
                 Fault::ApiUnreachable
             }
@@ -76,7 +79,9 @@ impl FailedCheck {
 
     pub(super) fn severity(&self) -> Severity {
         match *self {
-            Self::Readiness(_) | Self::Suspended(_) | Self::Descriptors { .. } => Severity::Error,
+            Self::Readiness(_) | Self::Suspended(_) | Self::Descriptors { .. } | Self::Loop(_) => {
+                Severity::Error
+            }
             Self::StoreUsage { ratio } if ratio >= NEARLY_FULL_RATIO => Severity::Error,
             Self::ApiDown { duration, .. } if duration >= LONG_OUTAGE => Severity::Error,
             Self::StoreUsage { .. } | Self::ApiDown { .. } => Severity::Warning,
@@ -129,11 +134,15 @@ fn check_api(upstream: &Upstream, waiters: u64) -> Option<FailedCheck> {
         let age = availability.time_since_outage()?;
         return (age < MEMORY).then_some(FailedCheck::ApiWasDown { age });
     };
-    Some(FailedCheck::ApiDown {
-        duration,
-        // Every address is down, so one shows the cause. `oncegate doctor` has the others.
-        result: unhealthy_addresses(upstream).into_iter().next(),
-        waiters,
+
+    // Every address is down, so one shows the cause. `oncegate doctor` has the others.
+    Some(match unhealthy_addresses(upstream).into_iter().next() {
+        Some(result) if result.answer == CheckAnswer::Loop => FailedCheck::Loop(result),
+        result => FailedCheck::ApiDown {
+            duration,
+            result,
+            waiters,
+        },
     })
 }
 

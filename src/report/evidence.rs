@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use http::StatusCode;
 use oncegate_core::idempotency::WallMillis;
 
 use super::{
@@ -20,6 +21,12 @@ use crate::{
 /// How long a fault must be absent before it can have ended. The console learns of that within
 /// 15 seconds, because it polls every five.
 const QUIET_PERIOD: Duration = Duration::from_secs(8);
+
+const EFFECTS_OF_LOOP: [Fault; 3] = [
+    Fault::ApiUnreachable,
+    Fault::LookupFailed(StatusCode::LOOP_DETECTED),
+    Fault::ServerError(StatusCode::LOOP_DETECTED),
+];
 
 /// What is known about one fault.
 #[derive(Default)]
@@ -52,14 +59,24 @@ pub(super) fn collect<'a>(
         faults.entry(check.fault()).or_default().check = Some(check);
     }
 
+    // To a single request, a loop looks like a failure of the API. Only the health check can tell.
+    let has_loop = faults.contains_key(&Fault::Loop);
+    let root_cause = |fault| {
+        if has_loop && EFFECTS_OF_LOOP.contains(&fault) {
+            Fault::Loop
+        } else {
+            fault
+        }
+    };
+
     for route in routes {
         for (answer, tally) in route.relevant() {
-            if let Some(fault) = answer.fault().or(answer.replayed_fault()) {
+            if let Some(fault) = answer.fault().or(answer.replayed_fault()).map(root_cause) {
                 faults.entry(fault).or_default().add(route, answer, *tally);
             }
         }
         for (evaluation, tally) in &route.evaluations {
-            if let Some(fault) = skip_fault(evaluation) {
+            if let Some(fault) = skip_fault(evaluation).map(root_cause) {
                 let evidence = faults.entry(fault).or_default();
                 evidence.causes.push((route, evaluation.err()));
                 evidence.skipped += *tally;

@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use http::StatusCode;
 use oncegate_core::idempotency::{
     RouteName, WallMillis, policy::response_conditions::ReleaseCause,
 };
@@ -32,6 +33,7 @@ use crate::{
     },
     runtime::descriptors,
     telemetry::timestamp,
+    upstream::CheckAnswer,
 };
 
 /// `oncegate check` gives these two texts as a warning.
@@ -292,7 +294,7 @@ fn fault_title(fault: Fault, evidence: &Evidence<'_>) -> String {
             format!("{gets} a {} for {lookup}", status.as_str())
         }
         Fault::WrongEncryptionKey => format!("{fails} to decrypt records"),
-        Fault::Loop => format!("{gets} its own requests back"),
+        Fault::Loop => format!("{gets} its own requests back, in a loop"),
         Fault::OutOfMemory => format!("{was}out of memory for bodies"),
         Fault::OutOfDescriptors => "ran out of file descriptors".to_owned(),
         Fault::Interrupted => format!("executions {are} interrupted"),
@@ -364,7 +366,11 @@ fn fault_remedy(fault: Fault) -> &'static str {
         Fault::WrongEncryptionKey => {
             "give every instance the same keys, including the old ones (docs/guides/encryption.md)"
         }
-        Fault::Loop => "make `upstream.url` lead to the API, and not back to oncegate",
+        Fault::Loop => CheckAnswer::Loop.remedy(),
+        Fault::LookupFailed(StatusCode::LOOP_DETECTED)
+        | Fault::ServerError(StatusCode::LOOP_DETECTED) => {
+            "this usually means a loop, so check that `upstream.url` does not lead back to oncegate"
+        }
         Fault::OutOfMemory => {
             "raise `limits.body_memory` if there is memory to spare (docs/reference/limits.md)"
         }
@@ -416,6 +422,7 @@ impl FailedCheck {
                 duration_text(*age),
                 descriptors::limit().map_or("that of the system".to_owned(), |max| max.to_string())
             ),
+            Self::Loop(result) => result.to_string(),
             Self::ApiConnection => "the latest attempt to connect to the API failed".to_owned(),
             Self::ApiDown {
                 result, waiters, ..

@@ -19,6 +19,6 @@ pub(crate) use self::{
     availability::Availability,
     monitor::Monitor,
     outage::{Trial, TrialResult},
-    request::CheckResult,
+    request::{CheckAnswer, CheckResult},
     wait::WaitState,
 };

@@ -31,7 +31,7 @@ use crate::{
     },
     runtime::boot_time::BootTime,
     upstream::{
-        self, Destination, LastAddress, Upstream,
+        self, CheckAnswer, Destination, LastAddress, Upstream,
         headers::{ClientHop, RequestKind, rewrite_request},
     },
 };
@@ -165,12 +165,13 @@ fn confirms_outage(
 }
 
 /// The response of an endpoint to a credential that belongs to nobody.
-pub(crate) struct StrangerLookup {
-    pub(crate) status: StatusCode,
-    pub(crate) has_identity: bool,
-    /// Whether this is an answer about the credential. Any other may come from a wrong path or
-    /// host, a gateway or a rate limit.
-    pub(crate) is_refusal: bool,
+pub(crate) enum StrangerLookup {
+    Identified,
+    Refused(StatusCode),
+    /// This may come from a wrong path or host, a gateway or a rate limit.
+    Inconclusive(StatusCode),
+    /// The lookup did not reach the endpoint, for a reason that a health check can have too.
+    Failed(CheckAnswer),
 }
 
 /// Sends one lookup with an invented credential. `routes` has the settings of all routes that share
@@ -179,7 +180,7 @@ pub(crate) struct StrangerLookup {
 /// Only `oncegate doctor` may call this, because an API may ban the address that it comes from.
 ///
 /// # Errors
-/// Fails if no complete response arrives within `upstream.response_timeout`.
+/// Fails if the lookup cannot be sent, its body cannot be read, or `response_timeout` passes.
 pub(crate) async fn look_up_stranger(
     api: &upstream::Settings,
     authority: &str,
@@ -214,9 +215,16 @@ pub(crate) async fn look_up_stranger(
     let upstream = Upstream::new(api.clone());
     let address = LastAddress::default();
     let exchange = async {
-        let received =
-            passthrough::send(&upstream, None, &Destination::Any, &address, request).await?;
-        let (head, body) = received.response.into_parts();
+        let sent = passthrough::send(&upstream, None, &Destination::Any, &address, request).await;
+        let response = match sent {
+            Ok(received) => received.response,
+            Err(error) if error.is_unprocessed() => return Err(BoxError::from(error)),
+            Err(_) => return Ok(StrangerLookup::Failed(CheckAnswer::ConnectionLost)),
+        };
+        if CheckAnswer::of_response(&response) == CheckAnswer::Loop {
+            return Ok(StrangerLookup::Failed(CheckAnswer::Loop));
+        }
+        let (head, body) = response.into_parts();
 
         let is_id_in_body = routes.iter().any(|settings| settings.identity.reads_body());
         let body = if head.status.is_success() && is_id_in_body {
@@ -239,12 +247,16 @@ pub(crate) async fn look_up_stranger(
                 .any(|settings| logged_out_cause(&head, &body, settings).is_some()),
         };
 
-        Ok::<_, BoxError>(StrangerLookup {
-            status: head.status,
-            has_identity: routes
-                .iter()
-                .any(|settings| read_identity(&head, &body, settings).is_ok()),
-            is_refusal,
+        let has_identity = routes
+            .iter()
+            .any(|settings| read_identity(&head, &body, settings).is_ok());
+
+        Ok(if has_identity {
+            StrangerLookup::Identified
+        } else if is_refusal {
+            StrangerLookup::Refused(head.status)
+        } else {
+            StrangerLookup::Inconclusive(head.status)
         })
     };
     timeout(api.response_timeout, exchange)

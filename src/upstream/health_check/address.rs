@@ -114,7 +114,12 @@ impl Address {
             None => self.is_marked_up = true,
             // This check has connected, so the address can have a trial.
             Some(CheckAnswer::Unreachable(_)) => self.answer = Some(CheckAnswer::Slow),
-            Some(CheckAnswer::Status(_) | CheckAnswer::ConnectionLost | CheckAnswer::Slow) => {}
+            Some(
+                CheckAnswer::Status(_)
+                | CheckAnswer::Loop
+                | CheckAnswer::ConnectionLost
+                | CheckAnswer::Slow,
+            ) => {}
         }
     }
 

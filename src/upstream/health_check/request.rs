@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use http::{HeaderValue, Request, StatusCode, header};
+use http::{HeaderValue, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Limited};
 use tokio::time::timeout;
 
@@ -24,16 +24,29 @@ const BODY_TIMEOUT: Duration = Duration::from_millis(100);
 pub(crate) enum CheckAnswer {
     #[display("got status {}", _0.as_u16())]
     Status(StatusCode),
+    #[display("got status 508, because it went through oncegate in a loop")]
+    Loop,
     /// No connection could be opened, for this reason.
     #[display("failed: {_0}")]
     Unreachable(String),
-    #[display("lost its connection")]
+    #[display("connected, but got no HTTP response")]
     ConnectionLost,
     #[display("takes over {SLOW_AFTER:?}")]
     Slow,
 }
 
 impl CheckAnswer {
+    /// Some servers answer 508 when they are overloaded, but not with a problem document.
+    pub(crate) fn of_response<B>(response: &Response<B>) -> Self {
+        let content_type = response.headers().get(header::CONTENT_TYPE);
+        let is_problem = content_type.is_some_and(|value| value == "application/problem+json");
+
+        match response.status() {
+            StatusCode::LOOP_DETECTED if is_problem => Self::Loop,
+            status => Self::Status(status),
+        }
+    }
+
     pub(crate) fn is_success(&self) -> bool {
         self.status().is_some_and(|status| status.is_success())
     }
@@ -41,6 +54,7 @@ impl CheckAnswer {
     pub(super) fn status(&self) -> Option<StatusCode> {
         match self {
             Self::Status(status) => Some(*status),
+            Self::Loop => Some(StatusCode::LOOP_DETECTED),
             Self::Unreachable(_) | Self::ConnectionLost | Self::Slow => None,
         }
     }
@@ -61,7 +75,13 @@ impl CheckAnswer {
                  `upstream.health_uri`, and make it a URL if the API requires its public host or \
                  HTTPS"
             }
-            Self::Status(_) | Self::Unreachable(_) | Self::ConnectionLost => {
+            Self::Loop => "make `upstream.url` lead to the API, and not back to oncegate",
+            Self::ConnectionLost => {
+                "if the API is running, either this port speaks FastCGI, uwsgi or TLS (correct \
+                 `upstream.url`), or the server drops unknown hosts (make `upstream.health_uri` a \
+                 URL with the public host)"
+            }
+            Self::Status(_) | Self::Unreachable(_) => {
                 "check that the API is running, and that `upstream.health_uri` works"
             }
         }
@@ -149,11 +169,11 @@ impl Check {
             return CheckAnswer::ConnectionLost;
         };
 
-        let status = response.status();
+        let answer = CheckAnswer::of_response(&response);
         let body = Limited::new(response.into_body(), MAX_BODY_BYTES);
         let _ = timeout(BODY_TIMEOUT, body.collect()).await;
 
-        CheckAnswer::Status(status)
+        answer
     }
 }
 

@@ -1,11 +1,80 @@
-//! Tests the exit codes of `oncegate doctor` and its checks of the embedded store.
+//! Tests the exit codes of `oncegate doctor`, and its checks of the API and the embedded store.
 
 use crate::support::{
     client::Req,
     doctor::{check_status, doctor, row},
     proxy::{Proxy, ProxyBuilder, run_cli},
-    upstream::{Upstream, refused_port},
+    report::wait_for_findings,
+    upstream::{Script, Upstream, refused_port},
 };
+
+/// Configures both of the requests that `doctor` sends to the API.
+fn with_checks(upstream: &Upstream) -> ProxyBuilder {
+    Proxy::builder(upstream)
+        .set("upstream", "health_uri = '/health'")
+        .defaults("scope = ['forward-auth']")
+        .defaults("forward_auth = { request = 'GET /me', identity = 'json:/id' }")
+}
+
+/// Asserts that both of those requests cause a warning, and returns the two warnings.
+fn api_warnings(config: &ProxyBuilder) -> [String; 2] {
+    config.write();
+    let (code, rows) = doctor(&config.file());
+    assert_eq!(code, 0, "{rows:?}");
+
+    ["health check", "forward-auth"].map(|check| {
+        assert_eq!(check_status(&rows, check), "warn");
+        row(&rows, check)
+    })
+}
+
+#[test]
+fn connection_without_an_http_response_is_a_warning_with_both_causes() {
+    const TLS_ALERT: &[u8] = b"\x15\x03\x03\x00\x02\x02\x46";
+
+    for reply in [b"", TLS_ALERT] {
+        let upstream = Upstream::start(Script::on_request(move |exchange| {
+            exchange.send(reply);
+            exchange.close();
+        }));
+
+        for warning in api_warnings(&with_checks(&upstream)) {
+            assert!(warning.contains("FastCGI, uwsgi or TLS"), "{warning}");
+            assert!(warning.contains("drops unknown hosts"), "{warning}");
+        }
+    }
+}
+
+#[test]
+fn doctor_and_the_report_call_only_oncegates_own_508_a_loop() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        exchange.respond(508, &[], b"")
+    }));
+    let config = with_checks(&upstream).set("upstream", "try_duration = '1s'");
+    let proxy = config.start();
+
+    wait_for_findings(&proxy, &["warning api api-unreachable"]);
+    for warning in api_warnings(&config) {
+        assert!(!warning.contains("loop"), "{warning}");
+    }
+
+    let looping = config.set(
+        "upstream",
+        &format!("url = 'http://{}'", proxy.address().tcp()),
+    );
+    proxy.reload(&looping).unwrap();
+    for key in ["a", "b"] {
+        assert_eq!(
+            proxy.send(&Req::pay(key)).idempotency_status(),
+            "not-executed"
+        );
+    }
+
+    wait_for_findings(&proxy, &["error oncegate loop"]);
+    for warning in api_warnings(&looping) {
+        assert!(warning.contains("in a loop"), "{warning}");
+    }
+}
 
 #[test]
 fn exits_69_if_unreachable_and_78_if_config_is_invalid() {
