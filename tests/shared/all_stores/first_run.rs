@@ -82,12 +82,9 @@ fn expect_only_new_store(warnings: &[String]) {
         panic!("{warnings:#?}");
     };
 
-    assert!(
-        warning.starts_with("expected on a first start"),
-        "{warning}"
-    );
+    assert!(warning.starts_with("the store is new"), "{warning}");
     // A store that has lost its data looks the same.
-    assert!(warning.contains("retries execute again"), "{warning}");
+    assert!(warning.contains("retries will execute again"), "{warning}");
 }
 
 fn enforcing(backend: &Backend) {

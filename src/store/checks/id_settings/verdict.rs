@@ -10,9 +10,8 @@ const NEEDLESS_FLAG: &str =
     "the store already has these settings; omit --accept-config-change on the next deploy";
 
 /// The warning about a store that has no settings yet. One that has lost them looks the same.
-pub(super) const NEW_STORE: &str =
-    "expected on a first start, or after shadow mode: the store is new";
-pub(super) const NEW_STORE_REMEDY: &str = "otherwise its records are missing, and retries execute \
+pub(super) const NEW_STORE: &str = "the store is new, which is normal when you first enforce";
+pub(super) const NEW_STORE_REMEDY: &str = "if it should have records, their retries will execute \
      again: check `store.url` and `store.namespace`, or copy the old store with `oncegate migrate`";
 
 /// Whether an instance may use settings that derive other record IDs than the accepted ones.
