@@ -356,7 +356,6 @@ async fn overview(
         "show_responses": admin.show_responses.load(Relaxed),
         "ready": descriptions.is_empty(),
         "reasons": descriptions,
-        "routes": admin.metrics.route_totals(),
         "configuration": **admin.configuration.load(),
     }))
 }

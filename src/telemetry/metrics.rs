@@ -27,7 +27,7 @@ pub(crate) use self::{
     label_values::{
         Limit, ProbeVerdict, RequestOutcome, ResolvedBy, StoreErrorKind, StoreOp, UpstreamPhase,
     },
-    route::{AnswerKind, RouteEvent, RouteMetrics, RouteTotals},
+    route::{AnswerKind, RouteEvent, RouteMetrics},
     series::{GaugeGuard, Sample},
     store::StoreMetrics,
 };
@@ -165,17 +165,6 @@ impl Metrics {
             Arc::new(RouteMetrics::new(&self.route_families, &name.0, mode_label))
         });
         Arc::clone(metrics)
-    }
-
-    /// Returns the totals of each route that has enforced idempotency since startup, by route name.
-    pub fn route_totals(&self) -> BTreeMap<String, RouteTotals> {
-        let mut totals = BTreeMap::new();
-        for (key, metrics) in self.routes.lock().iter() {
-            if key.mode == Some(Mode::Enforce) {
-                totals.insert(key.name.to_string(), metrics.totals());
-            }
-        }
-        totals
     }
 
     /// Returns the names of all routes that have been configured since startup, and `_none`.

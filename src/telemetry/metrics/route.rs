@@ -170,15 +170,14 @@ pub(crate) enum AnswerKind {
     Rejected,
 }
 
-/// A summary of one route's counters since startup, for the admin API.
-#[derive(Debug, serde::Serialize)]
-pub struct RouteTotals {
+/// A summary of one route's counters since startup, for the report.
+#[derive(Debug)]
+pub(crate) struct RouteTotals {
     pub(crate) executed: u64,
     /// Executions whose 5xx is stored, which `executed` does not include.
     pub(crate) server_errors: u64,
     pub(crate) replayed: u64,
     pub(crate) released: u64,
-    rejected: u64,
     /// Executions with an unknown outcome.
     pub(crate) unknown: u64,
     /// Requests that got a 410 because they, or an earlier request, cancelled their operation.
@@ -248,7 +247,6 @@ impl RouteMetrics {
             server_errors: self.count(RouteEvent::StoredServerError),
             replayed: count(AnswerKind::Replayed),
             released: count(AnswerKind::Released),
-            rejected: count(AnswerKind::Rejected),
             unknown: reasons.map(|reason| self.unknown.get(*reason).get()).sum(),
             cancelled: self.requests.get(RequestOutcome::Cancelled).get(),
         }

@@ -6,6 +6,7 @@ use serde_json::json;
 use crate::support::{
     client::Req,
     proxy::{ADMIN_TOKEN, Proxy},
+    report,
     upstream::{Script, Upstream, refused_port},
 };
 
@@ -54,7 +55,7 @@ fn only_same_origin_browser_requests_are_accepted() {
 }
 
 #[test]
-fn overview_counts_protected_requests() {
+fn report_counts_protected_requests() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
     for _ in 0..4 {
@@ -75,12 +76,10 @@ fn overview_counts_protected_requests() {
         .json();
     assert_eq!(overview["ready"], true);
     assert_eq!(
-        overview["routes"],
+        report::route(&proxy, "_defaults")["requests"],
         json!({
-            "_defaults": {
-                "executed": 1, "server_errors": 0, "replayed": 3, "released": 0,
-                "rejected": 4, "unknown": 1, "cancelled": 0
-            }
+            "executed": 1, "server_errors": 0, "replayed": 3, "released": 0,
+            "rejected": { "key-reused": 4 }, "unknown": 1, "cancelled": 0, "without_key": 0
         })
     );
 }

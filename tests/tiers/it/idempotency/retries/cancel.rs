@@ -639,14 +639,11 @@ fn operators_see_cancellations_and_no_execution() {
     assert_eq!(upstream.connections(), 0);
 
     let report = get(&proxy, "/report").json();
-    assert_eq!(report["routes"][0]["requests"]["cancelled"], 2);
-
-    let totals = &get(&proxy, "/overview").json()["routes"]["_defaults"];
     let expected = json!({
         "executed": 0, "server_errors": 0, "replayed": 0, "released": 0,
-        "rejected": 1, "unknown": 0, "cancelled": 2
+        "rejected": { "cancel-unsupported": 1 }, "unknown": 0, "cancelled": 2, "without_key": 0
     });
-    assert_eq!(*totals, expected);
+    assert_eq!(report["routes"][0]["requests"], expected);
 
     let id = id_of(&single_record(&proxy, ""));
     let shown = expect_success(keys(&proxy, &["show", &id]));
