@@ -244,6 +244,14 @@ mod tests {
     }
 
     #[test]
+    fn failure_every_100_seconds_is_an_error_from_the_fifth() {
+        let failures = [50, 150, 250, 350, 450].map(|age| (1, answer(500, Executed), ago(age)));
+
+        assert_eq!(severities(&[route(&failures[..4])]), [Warning]);
+        assert_eq!(severities(&[route(&failures)]), [Error]);
+    }
+
+    #[test]
     fn success_on_another_route_does_not_end_an_error() {
         let broken = route(&[(20, answer(500, Executed), ago(20))]);
         let working = route(&[

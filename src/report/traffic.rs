@@ -15,7 +15,10 @@ use crate::{
         ConfigSnapshot,
         IdempotencyStatus::{self, *},
         ProblemType,
-        observe::{answer::Answer, tally::Tally},
+        observe::{
+            answer::Answer,
+            tally::{RECENT_MINUTES, Tally},
+        },
     },
 };
 
@@ -91,11 +94,24 @@ impl<'a> Traffic<'a> {
     /// This is the only rule by which answers cause an error. It compares failures with successes
     /// alone, so that a flood of refused requests can neither raise nor hide the error.
     pub(super) fn is_failing(&self) -> bool {
+        let protected_successes = sum(self.all(), |one| {
+            one.is_new_success() && !one.is(Unprotected)
+        });
+
         let holds_among = |is_included: fn(&Answer) -> bool| {
             let answers = self.all().filter(|(one, _)| is_included(one));
-            let successes = sum(answers.clone(), Answer::is_success).within(FAILING_MINUTES);
-            let failures = sum(answers, Answer::is_failure).within(FAILING_MINUTES);
-            failures >= MIN_ANSWERS && failures * FREQUENT_ONE_IN >= failures + successes
+            let successes = sum(answers.clone(), Answer::is_success);
+            let failures = sum(answers, Answer::is_failure);
+            let holds_within = |minutes| {
+                let (failures, successes) = (failures.within(minutes), successes.within(minutes));
+                failures >= MIN_ANSWERS && failures * FREQUENT_ONE_IN >= failures + successes
+            };
+
+            // A quiet route needs the longer period to collect enough failures. A busy one needs
+            // the shorter, in which its earlier successes are outweighed sooner.
+            let is_ongoing = failures.within(FAILING_MINUTES) > 0
+                && failures.last_at > protected_successes.last_at;
+            holds_within(FAILING_MINUTES) || (is_ongoing && holds_within(RECENT_MINUTES))
         };
 
         // Anyone can get unprotected successes, so those must not hide failed protected requests.
@@ -403,6 +419,25 @@ mod tests {
 
         assert!(is_failing(330));
         assert!(!is_failing(331));
+    }
+
+    #[test]
+    fn failures_of_15_minutes_count_until_a_new_protected_success() {
+        for (last_age, other, expected) in [
+            (50, (1, answer(201, Executed), ago(49)), false),
+            (50, (1, answer(201, Replayed), ago(49)), true),
+            (50, (99, answer(200, Unprotected), ago(49)), true),
+            (50, (99, answer(402, Executed), ago(49)), true),
+            (50, (20, answer(201, Executed), ago(800)), true),
+            (50, (21, answer(201, Executed), ago(800)), false),
+            (330, (1, answer(201, Executed), ago(800)), true),
+            (331, (1, answer(201, Executed), ago(800)), false),
+        ] {
+            let failure = |number: u64| (1, answer(500, Executed), ago(last_age + number * 100));
+            let traffic = route(&Vec::from_iter((0..5).map(failure).chain([other])));
+
+            assert_eq!(traffic.is_failing(), expected, "{last_age} {other:?}");
+        }
     }
 
     #[test]
