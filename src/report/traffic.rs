@@ -258,10 +258,13 @@ impl Answer {
             && !self.is(Unknown)
     }
 
-    /// Returns whether this is a refusal that a broken login, client or rate limit would give to
-    /// every request. A declined card is not.
+    /// Returns whether this is a refusal that a broken login, deploy, client or rate limit would
+    /// give to every request. A declined card is not.
     pub(super) fn is_general_refusal(&self) -> bool {
-        let is_general = matches!(self.status.map(u16::from), Some(400 | 401 | 403 | 429));
+        let is_general = matches!(
+            self.status.map(u16::from),
+            Some(400 | 401 | 403 | 404 | 405 | 422 | 429)
+        );
         is_general && self.is_refusal() && !self.repeat && self.fault().is_none()
     }
 

@@ -176,8 +176,9 @@ fn server_errors_that_use_up_no_key_are_a_warning() {
 
 #[test]
 fn refusal_of_every_request_is_a_warning_until_the_next_success() {
-    for (lookup, status, executions) in [(200, 400, 6), (200, 401, 6), (200, 429, 6), (403, 403, 1)]
-    {
+    let of_payments = [400, 401, 404, 405, 422, 429].map(|status| (200, status, 6));
+
+    for (lookup, status, executions) in of_payments.into_iter().chain([(403, 403, 1)]) {
         let upstream = Upstream::start(answering(lookup, status));
         let proxy = shop(&upstream).start();
 
