@@ -90,7 +90,7 @@ pub(super) fn collect<'a>(
     }
     for (&fault, evidence) in &mut faults {
         evidence.has_stopped =
-            evidence.is_quiet(now) && evidence.is_repaired(fault, routes_loaded_at);
+            evidence.is_quiet(now) && evidence.is_repaired(fault, routes, routes_loaded_at);
     }
 
     // Strangers can cause the clients' faults, so a few of those mean nothing.
@@ -136,16 +136,31 @@ impl<'a> Evidence<'a> {
     }
 
     #[expect(clippy::wildcard_enum_match_arm, reason = "a success ends most faults")]
-    fn is_repaired(&self, fault: Fault, routes_loaded_at: WallMillis) -> bool {
+    fn is_repaired(
+        &self,
+        fault: Fault,
+        all_routes: &[Traffic<'_>],
+        routes_loaded_at: WallMillis,
+    ) -> bool {
         let last_at = self.requests().last_at;
         let answers = self.routes().flat_map(Traffic::relevant);
         let evaluations = self.routes().flat_map(|route| &route.evaluations);
         let is_clean = |answer: &Answer| answer.is_new_success() && answer.fault().is_none();
+        let stored = sum(
+            all_routes.iter().flat_map(Traffic::relevant),
+            Answer::is_stored_execution,
+        );
 
         match fault {
             // New records use the new key, so their success says nothing about the old ones.
             Fault::WrongEncryptionKey => false,
             Fault::Unrouted => routes_loaded_at > last_at,
+            // Even a stored 500 shows that the store works.
+            Fault::StoreSlow | Fault::StoreError | Fault::Unrecorded
+                if stored.last_at > last_at =>
+            {
+                true
+            }
             _ if self.answers.count() == 0 => sum(evaluations, Result::is_ok).last_at >= last_at,
             // A check fails for as long as these affect clients, so no success is needed.
             Fault::ApiUnreachable | Fault::StoreUnreachable | Fault::StoreSuspended => true,
@@ -249,6 +264,31 @@ mod tests {
 
         assert_eq!(severities(&[route(&failures[..4])]), [Warning]);
         assert_eq!(severities(&[route(&failures)]), [Error]);
+    }
+
+    #[test]
+    fn later_stored_execution_ends_a_failed_write_whatever_its_status() {
+        for (fault, outcome, age, has_stopped) in [
+            (Fault::StoreSlow, Executed, 1, true),
+            (Fault::StoreError, Executed, 1, true),
+            (Fault::Unrecorded, Executed, 1, true),
+            (Fault::StoreSlow, Executed, 21, false),
+            (Fault::StoreSlow, Replayed, 1, false),
+            (Fault::StoreFilling, Executed, 1, false),
+            (Fault::StoreFull, Executed, 1, false),
+        ] {
+            let failure = Answer {
+                cause: Some(fault.because("a write failed")),
+                ..refusal(503, ProblemType::StoreUnavailable)
+            };
+            let routes = [
+                route(&[(5, failure, ago(20))]),
+                route(&[(1, answer(500, outcome), ago(age))]),
+            ];
+
+            let evidence = &collect(&routes, &[], NOW, NOW)[&fault];
+            assert_eq!(evidence.has_stopped, has_stopped, "{fault:?} {outcome:?}");
+        }
     }
 
     #[test]

@@ -19,7 +19,7 @@ use crate::{
     fault::Cause,
     plural::pluralize,
     proxy::{
-        IdempotencyStatus::{Executed, Replayed, Unprotected},
+        IdempotencyStatus::{Replayed, Unprotected},
         cause,
         observe::{
             answer::Answer,
@@ -90,9 +90,7 @@ impl Instance<'_> {
             return format!("{:.0}% full", ratio * 100.0);
         }
 
-        let stored = total(&self.traffic, |answer| {
-            answer.is(Executed) && !answer.repeat
-        });
+        let stored = total(&self.traffic, Answer::is_stored_execution);
         format!("{} stored", pluralize(stored.count(), "new answer"))
     }
 
@@ -316,7 +314,7 @@ mod tests {
     use crate::{
         fault::Fault,
         proxy::{
-            IdempotencyStatus::{InProgress, NotExecuted, Released, Unknown},
+            IdempotencyStatus::{Executed, InProgress, NotExecuted, Released, Unknown},
             ProblemType,
         },
         report::traffic::samples::{NOW, ago, answer, route},

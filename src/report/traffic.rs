@@ -237,6 +237,10 @@ impl Answer {
         self.is_success() && !self.repeat
     }
 
+    pub(super) fn is_stored_execution(&self) -> bool {
+        self.is(Executed) && !self.repeat
+    }
+
     pub(super) fn is_delivered_success(&self) -> bool {
         self.is_success() && !self.client_closed
     }

@@ -1,7 +1,7 @@
 //! The findings about the store, in `oncegate report`.
 
 use crate::support::{
-    client::Req,
+    client::{Req, parallel},
     metrics::Scrape,
     proxy::Proxy,
     redis::RedisServer,
@@ -80,6 +80,34 @@ fn outage_names_the_store_and_counts_bypasses() {
     assert!(text.contains("error: 2 requests bypassed"), "{text}");
     assert!(!text.contains("Not protected"), "{text}");
     assert_eq!(upstream.executions("k"), 2);
+}
+
+#[test]
+fn pause_ends_with_a_stored_500() {
+    let redis = RedisServer::start();
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        exchange.execute();
+        exchange.respond(500, &[], b"");
+    }));
+    let proxy = Proxy::builder(&upstream)
+        .store(&redis.url())
+        .set("store", "timeout = '1s'")
+        .start();
+
+    redis.pause();
+    parallel(5, |number| proxy.send(&Req::pay(&number.to_string())));
+    redis.resume();
+    proxy
+        .send_until_not(&Req::pay("later"), "store-unavailable")
+        .assert_executed(500);
+
+    proxy.wait_until("only the API's finding has not ended", || {
+        let report = report::fetch(&proxy);
+        let mut findings = report["findings"].as_array().unwrap().iter();
+        findings.all(|finding| finding["has_ended"] == (finding["party"] == "store"))
+    });
+    assert!(report::kinds(&report::fetch(&proxy)).contains(&"store-slow"));
+    assert_eq!(upstream.executions_total(), 1);
 }
 
 #[test]
