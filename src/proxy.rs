@@ -154,14 +154,30 @@ pub struct ConfigSnapshot {
     observations: Vec<Arc<observe::RouteObservations>>,
     /// Indexed like `route_metrics`. A reload keeps those of the routes that keep their name.
     recent_answers: Vec<Arc<Counters<Answer>>>,
-    /// Whether each route has matched a request. A reload resets this if it changes what matches.
-    matched: Vec<AtomicBool>,
+    /// Indexed like `route_metrics`. A reload resets a route's usage if it changes what matches.
+    usage: Vec<Arc<RouteUsage>>,
     /// The callers that the upstream has identified for the scope `forward-auth`. A reload discards
     /// them, because the upstream may have changed.
     identities: protect::forward_auth::IdentityCache,
     /// Limits the warning about forwarding headers from an untrusted peer to once per snapshot.
     untrusted_peer_warning: Once,
     pub(crate) loaded_at: WallMillis,
+}
+
+/// Whether a route has matched a request since it was configured.
+#[derive(Debug)]
+struct RouteUsage {
+    configured_at: WallMillis,
+    has_matched: AtomicBool,
+}
+
+impl Default for RouteUsage {
+    fn default() -> Self {
+        Self {
+            configured_at: timestamp::now(),
+            has_matched: AtomicBool::new(false),
+        }
+    }
 }
 
 impl ConfigSnapshot {
@@ -188,7 +204,7 @@ impl ConfigSnapshot {
             .collect();
 
         Self {
-            matched: routes.all().map(|_| AtomicBool::new(false)).collect(),
+            usage: routes.all().map(|_| Arc::default()).collect(),
             lookup_services,
             settings,
             routes,
@@ -236,14 +252,16 @@ impl ConfigSnapshot {
         &self.recent_answers[route.index]
     }
 
-    pub(crate) fn has_matched(&self, route: &Route) -> bool {
-        self.matched[route.index].load(Relaxed)
+    /// Returns when `route` was configured, unless a request has matched it since.
+    pub(crate) fn unused_since(&self, route: &Route) -> Option<WallMillis> {
+        let usage = &self.usage[route.index];
+        (!usage.has_matched.load(Relaxed)).then_some(usage.configured_at)
     }
 
     fn set_matched(&self, route: &Route) {
         // Reading first keeps the workers from writing to shared memory for every request.
-        if !self.has_matched(route) {
-            self.matched[route.index].store(true, Relaxed);
+        if self.unused_since(route).is_some() {
+            self.usage[route.index].has_matched.store(true, Relaxed);
         }
     }
 
@@ -252,9 +270,9 @@ impl ConfigSnapshot {
             if let Some(old) = previous.routes.all().find(|old| old.name == route.name) {
                 self.recent_answers[route.index] = Arc::clone(previous.recent_answers(old));
 
-                let is_same =
-                    old.matcher == route.matcher && old.policy.methods == route.policy.methods;
-                self.matched[route.index] = AtomicBool::new(is_same && previous.has_matched(old));
+                if old.matcher == route.matcher && old.policy.methods == route.policy.methods {
+                    self.usage[route.index] = Arc::clone(&previous.usage[old.index]);
+                }
             }
         }
     }

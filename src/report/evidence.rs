@@ -40,7 +40,7 @@ pub(super) struct Evidence<'a> {
     /// For [`Fault::StoredServerError`], the retries that got the error again.
     pub(super) replays: Tally,
     /// For [`Fault::Unrouted`], the routes for which the requests may have been meant.
-    pub(super) unused_routes: Vec<&'a str>,
+    pub(super) unused_routes: Vec<&'a Traffic<'a>>,
     pub(super) may_have_executed: bool,
     /// Whether some of `answers` are among the failures of a failing route.
     pub(super) fails_route: bool,
@@ -85,8 +85,8 @@ pub(super) fn collect<'a>(
     }
 
     if let Some(unrouted) = faults.get_mut(&Fault::Unrouted) {
-        let unused = routes.iter().filter(|route| route.is_unused);
-        unrouted.unused_routes = unused.map(|route| route.route).collect();
+        let unused = routes.iter().filter(|route| route.unused_since.is_some());
+        unrouted.unused_routes = unused.collect();
     }
     for (&fault, evidence) in &mut faults {
         evidence.has_stopped =

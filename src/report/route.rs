@@ -69,7 +69,7 @@ impl Instance<'_> {
         let is_idle = card.counts.is_empty() && card.predictions.is_empty();
         let lost_response = self.lost_response(route, traffic.mode);
         let facts = &mut card.facts;
-        if is_idle && traffic.is_unused && traffic.answers.is_empty() {
+        if is_idle && traffic.unused_since.is_some() && traffic.answers.is_empty() {
             facts.push("this route has had no request".to_owned());
         }
         for header in &counts.key_like_headers.0 {

@@ -43,8 +43,8 @@ pub(super) struct Traffic<'a> {
     pub(super) policy: &'a Policy,
     /// The policy's mode, except that a `[defaults]` with nothing to protect is off.
     pub(super) mode: Mode,
-    /// Whether this is a `[[route]]` that is not off, and that no request has matched.
-    pub(super) is_unused: bool,
+    /// This is set for a `[[route]]` that is not off, and that no request has matched.
+    pub(super) unused_since: Option<WallMillis>,
     pub(super) answers: Vec<(Answer, Tally)>,
     /// The API's responses to requests that `answers` has as abandoned.
     pub(super) undelivered: Vec<(Answer, Tally)>,
@@ -67,9 +67,9 @@ impl<'a> Traffic<'a> {
             route: &route.name.0,
             policy: &route.policy,
             mode: config.routes.effective_mode(route),
-            is_unused: route.template().is_some()
-                && route.policy.mode != Mode::Off
-                && !config.has_matched(route),
+            unused_since: config
+                .unused_since(route)
+                .filter(|_| route.template().is_some() && route.policy.mode != Mode::Off),
             answers: config.recent_answers(route).read(now),
             undelivered: config.observations(route).undelivered.read(now),
             evaluations: config.observations(route).evaluations.read(now),
@@ -384,7 +384,7 @@ pub(super) mod samples {
             route: "pay",
             policy: &POLICY,
             mode: Mode::Enforce,
-            is_unused: false,
+            unused_since: None,
             answers: answers.collect(),
             undelivered: Vec::new(),
             evaluations: Vec::new(),

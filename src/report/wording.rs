@@ -89,9 +89,8 @@ impl Finding<'_> {
         details.extend(self.requests_text(evidence.requests(), effect, now));
         details.extend(self.requests_text(evidence.replays, "given a replay of the error", now));
 
-        if !evidence.unused_routes.is_empty() && !self.has_ended() {
-            let routes = evidence.unused_routes.join("`, `");
-            details.push(format!("no request has matched `{routes}`"));
+        if fault == Fault::Unrouted && !self.has_ended() {
+            details.push("retries of such requests execute again".to_owned());
         }
         if self.fails_check() && self.severity != Severity::Error {
             details.push("`--check` fails for a few more minutes".to_owned());
@@ -118,7 +117,9 @@ impl Finding<'_> {
     /// Returns, for example, `7 requests on 3 routes were not executed, most recently 2 s ago`.
     fn requests_text(&self, tally: Tally, effect: &str, now: WallMillis) -> Option<String> {
         let routes = match Vec::from_iter(self.routes.iter().copied())[..] {
-            _ if matches!(self.kind, Kind::Fault(Fault::Unrouted, _)) => String::new(),
+            _ if matches!(self.kind, Kind::Fault(Fault::Unrouted, _)) => {
+                " with a key and no route".to_owned()
+            }
             [RouteName::DEFAULTS] => String::new(),
             [route] => format!(" on `{route}`"),
             _ => format!(" on {} routes", self.routes.len()),
@@ -283,10 +284,7 @@ fn fault_title(fault: Fault, evidence: &Evidence<'_>) -> String {
         Fault::UploadStalled => format!("uploads {are} too slow"),
         Fault::TooManyNewKeys => format!("new keys {are} sent too quickly"),
 
-        Fault::Unrouted => {
-            let protects = tense("protects", "protected");
-            format!("requests had a key, and no route {protects} their path")
-        }
+        Fault::Unrouted => unrouted_title(evidence),
         Fault::LookupMisconfigured(status) if status.is_success() => {
             format!("{finds} no ID in the response to {lookup}")
         }
@@ -316,6 +314,22 @@ fn fault_title(fault: Fault, evidence: &Evidence<'_>) -> String {
         Fault::LookupUnanswered => format!("{fails} to answer {lookup}"),
         Fault::NoSigningKeys => format!("its JWT keys {are} unavailable"),
     }
+}
+
+/// An unused route comes first, because only the reader knows whether it should have had requests.
+fn unrouted_title(evidence: &Evidence<'_>) -> String {
+    if evidence.has_stopped {
+        return "requests had a key, and no route protected their path".to_owned();
+    }
+
+    let unused = &evidence.unused_routes;
+    let Some(since) = unused.iter().filter_map(|route| route.unused_since).max() else {
+        return "requests had a key, and no route protects their path".to_owned();
+    };
+
+    let names = Vec::from_iter(unused.iter().map(|route| route.route)).join("` or `");
+    let since = timestamp::rfc3339_seconds(since);
+    format!("no request has matched `{names}` since {since}")
 }
 
 /// Returns whether the title covers several causes, so that the log's phrase adds to it.
@@ -352,8 +366,8 @@ fn fault_remedy(fault: Fault) -> &'static str {
         }
 
         Fault::Unrouted => {
-            "check each route's `path` and `methods`; if paths have no secrets, \
-             `log.path = true` logs them"
+            "if those requests need protection, check each route's `path` and `methods`; if paths \
+             have no secrets, `log.path = true` logs them"
         }
         Fault::LookupMisconfigured(status) if status.is_success() => {
             "in oncegate's file, correct `forward_auth.identity`; on a route that has records, \

@@ -334,7 +334,11 @@ fn key_on_a_path_without_a_route_is_a_warning_while_a_route_is_unused() {
 
     wait_for_findings(&proxy, &["warning oncegate unrouted"]);
     let text = report(&proxy, &["--check"]);
-    assert!(text.contains("(2 requests were forwarded"), "{text}");
+    assert!(
+        text.contains("(2 requests with a key and no route"),
+        "{text}"
+    );
+    assert!(text.contains("such requests execute again"), "{text}");
     assert!(text.contains("`log.path = true`"), "{text}");
     assert!(text.contains("\npay (enforce)\n  this route has had no request\n"));
 
@@ -350,14 +354,19 @@ fn key_on_a_path_without_a_route_is_past_once_a_reload_has_stopped_it() {
     let proxy = config.start();
 
     proxy.send(&post("api/pay"));
-    wait_for_findings(&proxy, &["warning oncegate unrouted"]);
+    let before = wait_for_findings(&proxy, &["warning oncegate unrouted"]);
 
     let corrected = config.route("name = 'api'\npath = '/api/pay'");
     proxy.reload(&corrected).unwrap();
     proxy.send(&post("api/pay")).assert_executed(201);
 
     wait_for_findings(&proxy, &["ended oncegate unrouted"]);
-    assert_eq!(upstream.executions_total(), 2);
+
+    // The other routes have been unused since the start, and not only since the reload.
+    proxy.send(&post("cart"));
+    let after = wait_for_findings(&proxy, &["warning oncegate unrouted"]);
+    assert_eq!(after[0]["title"], before[0]["title"]);
+    assert_eq!(upstream.executions_total(), 3);
 }
 
 #[test]
@@ -382,7 +391,8 @@ fn reload_that_gives_a_busy_route_a_wrong_path_is_a_warning() {
     pay(&proxy, [9, 9], 201);
 
     let findings = wait_for_findings(&proxy, &["warning oncegate unrouted"]);
-    assert_eq!(findings[0]["details"][1], "no request has matched `pay`");
+    let title = findings[0]["title"].as_str().unwrap();
+    assert!(title.starts_with("no request has matched `pay` since 20"));
     assert!(!report(&proxy, &["--check"]).contains("Not protected"));
     assert_eq!(upstream.executions("9"), 2);
 }
