@@ -192,7 +192,7 @@ pub(crate) struct Answers {
     pub(crate) unprotected: Vec<AnswerRow>,
 }
 
-/// The repeated requests that were not executed again, except for replays of a 5xx.
+/// The repeated requests that were not executed again.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub(crate) struct Repeats {
     pub(crate) count: u64,

@@ -86,6 +86,14 @@ impl Instance<'_> {
     }
 
     fn store_fact(&self) -> String {
+        // The last measurement of a store that does not answer is out of date.
+        let is_unavailable = self.checks.failed.iter().any(
+            |check| matches!(check, FailedCheck::Readiness(fault) if fault.party() == Party::Store),
+        );
+        if is_unavailable {
+            return "usage unknown".to_owned();
+        }
+
         if let Some(ratio) = self.proxy.store.measured_usage() {
             return format!("{:.0}% full", ratio * 100.0);
         }
@@ -191,12 +199,16 @@ fn repeats(routes: &[Traffic<'_>]) -> Repeats {
     let count = |is_included: fn(&Answer) -> bool| {
         total(routes, |answer| answer.repeat && is_included(answer)).count()
     };
-    let replayed = count(|answer| answer.is(Replayed) && !answer.is_server_error());
+    let replayed = count(|answer| answer.is(Replayed));
     let early = count(Answer::is_early_repeat);
     let refused = count(|answer| !answer.is(Replayed) && !answer.is_early_repeat());
 
+    let replay_text = match count(|answer| answer.replayed_fault().is_some()) {
+        0 => "got a replay".to_owned(),
+        errors => format!("got a replay ({errors} of a server error)"),
+    };
     let parts = [
-        (replayed, "got a replay"),
+        (replayed, replay_text.as_str()),
         (early, "came while the first was running"),
         (refused, "had no response to replay"),
     ];
@@ -225,7 +237,7 @@ fn chart(routes: &[Traffic<'_>]) -> Vec<Series> {
 /// What a row says about its requests.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Label {
-    /// For example, `503 store-unavailable: the store is unreachable`.
+    /// For example, `status 503, store-unavailable: the store is unreachable`.
     Text(String),
     /// The API's own 4xx answers, which share a row whatever their status.
     Refusals { cause: Option<String> },
@@ -252,8 +264,8 @@ impl Label {
         let mut text = match answer.cause.map(cause_text) {
             // A success is listed only because it was not protected, so only the cause matters.
             Some(cause) if answer.is_delivered_success() => cause,
-            Some(cause) => format!("{status} {name}: {cause}"),
-            None => format!("{status} {name}"),
+            Some(cause) => format!("status {status}, {name}: {cause}"),
+            None => format!("status {status}, {name}"),
         };
         if answer.client_closed {
             text += ", but the client had left";
@@ -375,10 +387,11 @@ mod tests {
         ]));
 
         assert!(summary.headline.starts_with("1 of 6 protected requests"));
-        assert_eq!(summary.repeats.count, 53);
+        assert_eq!(summary.repeats.count, 55);
         assert_eq!(
             summary.repeats.parts,
             [
+                "2 got a replay (2 of a server error)",
                 "50 came while the first was running",
                 "3 had no response to replay"
             ]
@@ -407,10 +420,10 @@ mod tests {
         ]));
 
         let expected = [
-            "1, 503 store-unavailable: no reply, 2 s",
+            "1, status 503, store-unavailable: no reply, 2 s",
             "7, refused by the API (2 with 401, 5 with 402), 1 min",
-            "3, 500 executed, 3 s",
-            "2, 408 unknown, 4 s",
+            "3, status 500, executed, 3 s",
+            "2, status 408, unknown, 4 s",
         ];
         assert_eq!(lines(&summary.others), expected);
     }

@@ -634,10 +634,10 @@ const scenarios = {
     await waitForText(page, "Enforcing create-refund would have refused 0 of 2 since the start");
     await waitForText(page, "2create-refundthe route is in shadow mode");
     assert.deepEqual(await page.locator(".answers :is(strong, span:nth-child(3))").allTextContents(), [
-      ...["2", "422 key-reused"],
-      ...["1", "409 outcome-unknown: an earlier attempt may have executed"],
-      ...["1", "500 executed"],
-      ...["1", "502 unknown"],
+      ...["2", "status 422, key-reused"],
+      ...["1", "status 409, outcome-unknown: an earlier attempt may have executed"],
+      ...["1", "status 500, executed"],
+      ...["1", "status 502, unknown"],
       ...["2", "the route is in shadow mode"],
     ]);
 
@@ -666,7 +666,7 @@ const scenarios = {
     const page = await open(browser);
     await signIn(page);
     await waitForText(page, "API: unreachable");
-    await waitForText(page, "5All other requests502 upstream-unreachable: ");
+    await waitForText(page, "5All other requestsstatus 502, upstream-unreachable: ");
     assert.deepEqual(await urgentFindings(page), ["✕ api-unreachable"]);
     assert.equal(await page.getByText("Ready").count(), 0);
     await colorOf(page, "upstream-unreachable", "server-error");

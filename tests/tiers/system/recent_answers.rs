@@ -38,7 +38,9 @@ fn locked_records_table_fails_the_check() {
     let summary = " since it started: 0 of 5 protected requests got a 2xx.\n";
     assert!(output.stdout.contains(summary), "{output:?}");
     assert!(
-        output.stdout.contains("_defaults  503 store-unavailable: "),
+        output
+            .stdout
+            .contains("_defaults  status 503, store-unavailable: "),
         "{output:?}"
     );
     assert_eq!((output.code, upstream.executions_total()), (1, 0));

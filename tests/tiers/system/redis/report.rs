@@ -70,6 +70,8 @@ fn outage_names_the_store_and_counts_bypasses() {
     let text = wait_for_errors(&proxy, &["store-unreachable"]);
     let expected = "  ✗ Redis: unreachable";
     assert_eq!(text.lines().nth(1), Some(expected), "{text}");
+    let store = &report::fetch(&proxy)["summary"]["parties"][2];
+    assert_eq!(store["fact"], "usage unknown");
 
     for _ in 0..2 {
         proxy

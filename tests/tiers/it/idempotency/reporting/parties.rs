@@ -136,7 +136,10 @@ fn one_500_with_five_retries_is_a_warning() {
 
     wait_for_recent(&proxy, "pay", &["5 500 replayed", "1 500 executed"]);
     wait_for_findings(&proxy, &["warning api stored-server-error"]);
-    assert_eq!(fetch(&proxy)["summary"]["repeats"]["count"], 0);
+    assert_eq!(
+        fetch(&proxy)["summary"]["repeats"],
+        json!({ "count": 5, "parts": ["5 got a replay (5 of a server error)"] })
+    );
     proxy.expect_no_problem();
     assert_eq!(upstream.executions_total(), 1);
 }

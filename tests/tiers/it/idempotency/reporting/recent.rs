@@ -84,7 +84,7 @@ fn payments_that_hang_fail_the_check() {
     assert_starts_with(&proxy, "0 of 5 protected requests got a 2xx.\n");
     assert_has_row(
         &proxy,
-        "5  pay  504 outcome-unknown: no response within `response_timeout`  ",
+        "5  pay  status 504, outcome-unknown: no response within `response_timeout`  ",
     );
     assert_failing(&proxy, true);
 
@@ -107,7 +107,7 @@ fn stored_redirects_are_shown() {
     assert_starts_with(
         &proxy,
         "6 of 8 protected requests got a 2xx, most recently … ago.\nOther answers:\n     \
-         2  pay  301 executed  … ago",
+         2  pay  status 301, executed  … ago",
     );
     assert_failing(&proxy, false);
     assert_eq!(upstream.executions_total(), 6);
@@ -147,7 +147,7 @@ fn form_redirects_count_like_a_2xx() {
         &proxy,
         "21 of 26 protected requests got a redirect to the next page, most recently … ago.\n",
     );
-    assert_has_row(&proxy, "5  pay  502 upstream-unreachable");
+    assert_has_row(&proxy, "5  pay  status 502, upstream-unreachable");
     assert_eq!(
         Scrape::fetch(&proxy).sum("oncegate_failed_requests_total"),
         5.0
@@ -432,7 +432,7 @@ fn success_after_the_client_has_timed_out_is_listed_at_any_log_level() {
     assert_starts_with(
         &proxy,
         "0 of 1 protected request got a 2xx.\nOther answers:\n     \
-         1  pay  201 executed, but the client had left",
+         1  pay  status 201, executed, but the client had left",
     );
     assert_eq!(upstream.executions_total(), 1);
 }
