@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::proxy::observe::tally::RECENT_MINUTES;
 
-/// The report on one instance. `docs/reference/report.md` describes each member.
+/// The report on one instance. `docs/reference/report.md` explains it.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub(crate) struct Report {
     /// When the instance started, in RFC 3339 format.
