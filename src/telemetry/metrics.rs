@@ -11,7 +11,7 @@ mod series;
 mod store;
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap},
+    collections::{BTreeSet, HashMap},
     sync::{Arc, atomic::AtomicU64},
 };
 
