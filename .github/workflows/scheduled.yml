@@ -20,6 +20,7 @@ jobs:
           - tests/run --install apps
           - tests/run --install soak && tests/tiers/soak/run
           - tests/run --install docker --full
+          - tests/run --install docker --proxies
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     # The apps tier uses Debian 12's Redmine, Rails and Laravel packages. See ci.yml for the options.
@@ -33,7 +34,7 @@ jobs:
       - uses: Swatinem/rust-cache@6323deb102c322ba6fcbdcafc7e3dddab59af2b6 # v2.9.2
         with:
           key: ${{ strategy.job-index }}
-      - name: Install micromamba, which installs Compose
+      - name: Install micromamba, which installs Compose and Traefik
         if: contains(matrix.command, 'docker')
         uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
         with:

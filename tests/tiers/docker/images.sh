@@ -22,12 +22,12 @@ base_of() { sed -n "s/^FROM \(.*\) AS $1\$/\1/p" Dockerfile; }
 
 # copy_with_libraries ROOT FILE...: copies executables and their shared libraries into ROOT.
 copy_with_libraries() {
-    local root=$1 file
+    local root=$1 file library
     shift
     for file in "$@"; do
         mkdir -p "$root$(dirname "$file")"
         cp -L "$file" "$root$file"
-        ldd "$file" 2>/dev/null | grep -o ' */[^ ]*' | while read -r library; do
+        for library in $(ldd "$file" 2>/dev/null | grep -o '/[^ ]*'); do
             [[ -e $root$library ]] || cp -L --parents "$library" "$root"
         done
     done
@@ -91,6 +91,33 @@ import_nginx() {
     echo 'nobody:x:65534:65534::/:' >"$root/etc/passwd"
     echo 'nogroup:x:65534:' >"$root/etc/group"
     import nginx:1 "$root" --change 'CMD ["/usr/sbin/nginx", "-g", "daemon off;"]'
+}
+
+# import_program NAME FILE: builds an image that has that program.
+import_program() {
+    # Traefik needs the dynamic loader, which ldd lists only for the shell.
+    copy_with_libraries "$folder/root" "$2" /bin/sh
+    import "$1" "$folder/root" --change "ENV PATH=${2%/*}"
+}
+
+traefik_version=3.7.1
+installed_traefik=$repository/target/traefik-$traefik_version
+
+require_traefik() {
+    [[ ! -x $installed_traefik/bin/traefik ]] || return 0
+
+    has micromamba || fail "install micromamba, which installs Traefik"
+    rm -rf -- "$installed_traefik"
+    conda_install "$installed_traefik" "traefik=$traefik_version"
+}
+
+import_php() {
+    local root=$folder/root servers=(/usr/sbin/php-fpm*)
+    mkdir -p "$root"/{etc,tmp}
+    copy_with_libraries "$root" /usr/bin/php "${servers[-1]}" /usr/lib/php/*/posix.so /usr/share/zoneinfo/UTC
+    ln -s "${servers[-1]}" "$root/usr/bin/php-fpm"
+    echo 'root:x:0:0::/:' >"$root/etc/passwd"
+    import php:8 "$root" --change 'ENV PATH=/usr/bin'
 }
 
 # Builds a substitute for the PostgreSQL image. Like the real one, it runs the SQL files that are mounted in

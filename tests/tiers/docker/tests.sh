@@ -6,6 +6,7 @@ source tests/tiers/docker/tests/containers.sh
 source tests/tiers/docker/tests/compose.sh
 source tests/tiers/docker/tests/payments.sh
 source tests/tiers/docker/tests/guides.sh
+source tests/tiers/docker/tests/proxies.sh
 
 # run_tests PROGRAM
 run_tests() {
@@ -73,6 +74,33 @@ run_tests() {
     quietly compose down --timeout 0
 
     check "the printed commands run each Compose file, and the demo" readme_commands
+    trap - EXIT
+}
+
+run_proxy_tests() {
+    trap report_failure EXIT
+    prepare_sites
+
+    check "PHP-FPM: the site adopts oncegate, and stays up" php_adopted
+    check "PHP-FPM: the client's address and scheme are intact" php_variables
+    check "PHP-FPM: a deploy of either service leaves no unknown outcome" php_deployed
+    check "PHP-FPM: a payment that reached PHP is never called not executed" php_failed
+    check "PHP-FPM: a payment that did not reach PHP can be retried" php_unreachable
+    check "PHP-FPM: nginx does not resend a request to another replica" php_replicas
+    check "PHP-FPM: the warning's remedies prevent both duplicates" php_warning
+    check "PHP-FPM: nginx's public port as the upstream gives 508" php_loop
+    remove_site
+
+    check "Traefik's labels, beside a dashboard on port 8080" traefik_labels
+    check "the last check fails if Traefik alternates between oncegate and the API" traefik_alternates
+    remove_site
+
+    check "Traefik with a file in its image" traefik_file
+    check "Caddy" caddy_in_compose
+    check "nginx that removes a prefix" nginx_with_prefix
+    check "nginx on the host, and an API on port 8080" nginx_on_the_host
+    check "no proxy, and the way back" no_proxy
+    check "a network on which another project uses the same names" shared_network
     trap - EXIT
 }
 

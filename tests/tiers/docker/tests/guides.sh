@@ -5,6 +5,15 @@ public=https://api.example
 
 # ---- The team's project
 
+create_ledger_and_certificate() {
+    mkdir "$home/ledger" "$home/tls"
+    quietly openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=api.example \
+        -keyout "$home/tls/key.pem" -out "$home/tls/certificate.pem"
+    printf '%s\n' 'resolve api.example:443:127.0.0.1' "cacert $home/tls/certificate.pem" >"$home/.curlrc"
+    export CURL_HOME=$home
+    chown -R "$reader:$reader" "$home/.curlrc" "$home/tls"
+}
+
 create_shop() {
     shop=$home/shop
     cp -R tests/tiers/docker/shop "$shop"
@@ -13,13 +22,8 @@ create_shop() {
     echo .env >"$shop/.gitignore"
     printf '%s\n' '[user]' 'name = test' 'email = test@example.com' >"$home/.gitconfig"
 
-    mkdir "$home/ledger" "$home/tls"
-    quietly openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=api.example \
-        -keyout "$home/tls/key.pem" -out "$home/tls/certificate.pem"
-    printf '%s\n' 'resolve api.example:443:127.0.0.1' "cacert $home/tls/certificate.pem" >"$home/.curlrc"
-    export CURL_HOME=$home
-
-    chown -R "$reader:$reader" "$shop" "$home/.curlrc" "$home/tls"
+    create_ledger_and_certificate
+    chown -R "$reader:$reader" "$shop"
     quietly enter '(cd ~/shop && git init && git add --all && git commit -m Start && docker compose up --detach)'
 }
 

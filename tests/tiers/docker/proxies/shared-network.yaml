@@ -1,0 +1,7 @@
+services:
+  api:
+    networks: [shared]
+  caddy:
+    networks: [shared]
+networks:
+  shared: { external: true }

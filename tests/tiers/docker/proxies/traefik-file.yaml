@@ -1,0 +1,6 @@
+services:
+  traefik:
+    build: traefik
+    depends_on: [api]
+    ports: ["443:443"]
+    volumes: ["../tls:/tls:ro"]

@@ -1,0 +1,3 @@
+tls:
+  certificates:
+    - { certFile: /tls/certificate.pem, keyFile: /tls/key.pem }
