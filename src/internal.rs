@@ -16,7 +16,10 @@ pub mod failpoint {
 }
 
 pub mod proxy {
-    pub use crate::proxy::{ConfigSnapshot, IdempotencyStatus, ListenAddress, Proxy};
+    pub use crate::{
+        answer::IdempotencyStatus,
+        proxy::{ConfigSnapshot, ListenAddress, Proxy},
+    };
 }
 
 pub mod runtime {

@@ -27,6 +27,7 @@
 )]
 
 mod admin;
+mod answer;
 mod app;
 mod cli;
 mod config;

@@ -38,14 +38,14 @@ use oncegate_core::{
 };
 use tokio_util::task::TaskTracker;
 
-pub use self::reply::IdempotencyStatus;
-pub(crate) use self::reply::problem::{ProblemType, cause, rejection_status};
+pub(crate) use self::reply::problem::{cause, rejection_status};
 use self::{
-    observe::{answer::Answer, tally::Counters},
+    observe::tally::Counters,
     random::{random_bytes, random_pseudonym},
     request::{InboundHead, request_head},
 };
 use crate::{
+    answer::Answer,
     jwt::Verifier,
     runtime::{memory_budget::MemoryBudget, shutdown::Shutdown},
     store::Store,

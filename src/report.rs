@@ -25,7 +25,8 @@ pub(crate) use self::{
     wording::{ALL_OFF, ALL_OFF_REMEDY},
 };
 use crate::{
-    proxy::{ConfigSnapshot, Proxy, observe::answer::Answer},
+    answer::Answer,
+    proxy::{ConfigSnapshot, Proxy},
     telemetry::{metrics::Sample, timestamp},
 };
 

@@ -12,25 +12,22 @@ use std::{net::IpAddr, sync::Arc, time::Duration};
 use http::{HeaderMap, HeaderName, Method, Request, StatusCode, request::Parts};
 use memchr::memmem;
 use oncegate_core::{
-    idempotency::{Admission, FieldSource, RecordId, Rejection, policy::KeyRules},
+    idempotency::{
+        Admission, FieldSource, PassthroughReason, RecordId, Rejection, policy::KeyRules,
+    },
     routes::Route,
 };
 use tokio::time::Instant;
 
 pub(super) use self::call_log::CallLog;
 use super::{
-    ConfigSnapshot, Proxy,
-    observe::{
-        answer::{self, Answer},
-        tally::Counters,
-    },
-    reply::{
-        IdempotencyStatus,
-        problem::{Problem, ProblemType, cause},
-    },
+    ConfigSnapshot, Proxy, Settings,
+    observe::tally::Counters,
+    reply::problem::{Problem, cause},
     request::{InboundHead, RequestContext, client, is_trusted, is_unread_key_header},
 };
 use crate::{
+    answer::{Answer, IdempotencyStatus, ProblemType},
     fault::Cause,
     telemetry::{
         metrics::{AnswerKind, RequestOutcome, RouteMetrics},
@@ -192,7 +189,7 @@ impl AccessLog {
         headers: &HeaderMap,
         admission: &Admission,
     ) {
-        let is_counted = answer::is_counted(admission, &config.settings, headers);
+        let is_counted = is_counted(admission, &config.settings, headers);
         self.recent_answers = is_counted.then(|| Arc::clone(config.recent_answers(route)));
     }
 
@@ -352,7 +349,7 @@ impl AccessLog {
             problem: self.problem,
             cause: self.cause,
             client_closed: self.client_closed,
-            repeat: answer::is_repeat(self.outcome),
+            repeat: is_repeat(self.outcome),
             has_no_caller: self.has_no_caller,
         }
     }
@@ -419,6 +416,31 @@ impl Drop for AccessLog {
             record_id: self.record_id,
         });
     }
+}
+
+/// Returns whether a request has a key, may have one in a body that has not been parsed, would have
+/// one if it had a caller, or is refused. Only those are counted.
+fn is_counted(admission: &Admission, settings: &Settings, headers: &HeaderMap) -> bool {
+    match admission {
+        Admission::Protect(_)
+        | Admission::Reject(_)
+        | Admission::NeedsBody
+        | Admission::Passthrough(PassthroughReason::NoCaller)
+        | Admission::Shadow(Ok(_) | Err(Rejection::KeyInvalid(_))) => true,
+        Admission::Passthrough(_) | Admission::Shadow(Err(_)) => settings.has_key_header(headers),
+    }
+}
+
+/// Returns whether a request repeated an earlier one, and was not forwarded for that reason.
+fn is_repeat(outcome: RequestOutcome) -> bool {
+    matches!(
+        outcome,
+        RequestOutcome::Replayed
+            | RequestOutcome::Waited
+            | RequestOutcome::Conflict
+            | RequestOutcome::UnknownBlocked
+            | RequestOutcome::NotStored
+    )
 }
 
 fn seconds(duration: Duration) -> f64 {

@@ -18,13 +18,14 @@ use super::{
     body::{UnreadBody, Upload, discard_upload},
     limits,
     reply::{
-        IdempotencyStatus, Reply,
+        Reply,
         error_page::ProblemFormat,
-        problem::{Problem, ProblemType, cause, detail},
+        problem::{Problem, cause, detail},
     },
     request::{RequestContext, validate::ProtocolError},
 };
 use crate::{
+    answer::{IdempotencyStatus, ProblemType},
     fault::{Cause, Fault},
     telemetry::metrics::RequestOutcome,
 };

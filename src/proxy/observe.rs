@@ -3,7 +3,6 @@
 //! Nothing here returns a value that a request acts on, and an execution is handed over only after
 //! the store's write. An observation therefore cannot change an outcome.
 
-pub(crate) mod answer;
 mod duplicates;
 pub(crate) mod route;
 mod running;

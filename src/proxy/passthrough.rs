@@ -23,10 +23,11 @@ use super::{
     Proxy,
     access_log::{AccessLog, CallLog},
     body::Body,
-    reply::problem::{Problem, ProblemType, cause},
+    reply::problem::{Problem, cause},
     request::{RequestContext, client::HalfCloseGrace, validate::ProtocolError},
 };
 use crate::{
+    answer::ProblemType,
     runtime::shutdown,
     telemetry::{
         log::with_sources,

@@ -40,10 +40,11 @@ use super::{
     body::{self, UnreadBody, Upload, discard_upload},
     error::{ProxyError, problem_reply},
     passthrough::{self, ForwardResult, OnDisconnect},
-    reply::{IdempotencyStatus, Reply, problem::Problem},
+    reply::{Reply, problem::Problem},
     request::{RequestContext, request_head},
 };
 use crate::{
+    answer::IdempotencyStatus,
     fault::Cause,
     store::StoreError,
     telemetry::metrics::RequestOutcome,

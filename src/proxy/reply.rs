@@ -20,6 +20,7 @@ use oncegate_core::idempotency::{
 
 use super::body::{self, Body};
 use crate::{
+    answer::IdempotencyStatus,
     telemetry::{metrics::RequestOutcome, trace_context::TraceContext},
     upstream::headers,
 };
@@ -42,41 +43,6 @@ pub(super) enum Trailers {
     Send,
     /// The client does not accept trailers.
     Omit,
-}
-
-/// The value of the `Idempotency-Status` response header.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr, strum::VariantNames,
-)]
-#[strum(serialize_all = "kebab-case")]
-pub enum IdempotencyStatus {
-    /// The operation was executed, by this request or an earlier one, and its outcome is stored.
-    Executed,
-    /// This is the stored response to an earlier request.
-    Replayed,
-    /// The operation is still running.
-    InProgress,
-    /// The key was already used for a different request, or with different credentials.
-    Mismatch,
-    /// The operation may or may not have been executed.
-    Unknown,
-    /// The upstream responded, but the outcome could not be stored before the response was sent.
-    Unrecorded,
-    /// The store was unavailable and the request was forwarded without a claim.
-    Unprotected,
-    /// The upstream's response has released the claim, for example because its status is in
-    /// `outcome.release`. The key can be used again.
-    Released,
-    /// This request was not forwarded. An earlier one with the same key may have been.
-    NotExecuted,
-    /// The operation was never executed, and no request with this key will execute it.
-    Cancelled,
-}
-
-impl IdempotencyStatus {
-    pub(super) fn as_str(self) -> &'static str {
-        self.into()
-    }
 }
 
 /// Removes `Idempotency-Status` and `Idempotent-Replayed` from upstream headers, since clients

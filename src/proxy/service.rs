@@ -26,7 +26,7 @@ use super::{
     passthrough::{self, ForwardResult},
     protect::{identify, protect},
     reply::{
-        IdempotencyStatus, Reply, add_idempotency_headers,
+        Reply, add_idempotency_headers,
         cors::CorsRequest,
         problem::{Problem, cause},
     },
@@ -38,7 +38,10 @@ use super::{
     },
     shadow::{self, AdmittedKey},
 };
-use crate::{fault::Cause, runtime::shutdown::Phase, telemetry::metrics::RequestOutcome};
+use crate::{
+    answer::IdempotencyStatus, fault::Cause, runtime::shutdown::Phase,
+    telemetry::metrics::RequestOutcome,
+};
 
 pub(crate) enum Prepared<U> {
     Valid(Box<ValidRequest<U>>),

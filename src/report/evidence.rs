@@ -11,11 +11,9 @@ use super::{
     traffic::{FAILING_MINUTES, MIN_ANSWERS, Traffic, WARNING_MINUTES, skip_fault, sum},
 };
 use crate::{
+    answer::{Answer, IdempotencyStatus::NotExecuted},
     fault::{Cause, Fault},
-    proxy::{
-        IdempotencyStatus::NotExecuted,
-        observe::{answer::Answer, tally::Tally},
-    },
+    proxy::observe::tally::Tally,
 };
 
 /// How long a fault must be absent before it can have ended. The console learns of that within
@@ -205,7 +203,7 @@ mod tests {
         *,
     };
     use crate::{
-        proxy::{
+        answer::{
             IdempotencyStatus::{Executed, Released, Replayed, Unprotected},
             ProblemType,
         },

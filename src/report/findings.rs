@@ -20,11 +20,9 @@ use super::{
     traffic::Traffic,
 };
 use crate::{
+    answer::Answer,
     fault::Fault,
-    proxy::{
-        cause,
-        observe::{answer::Answer, route::FieldCount},
-    },
+    proxy::{cause, observe::route::FieldCount},
     runtime::{boot_time::BootTime, descriptors},
     store::checks::unresolved::UnknownCount,
     telemetry::metrics::RouteEvent,

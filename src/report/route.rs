@@ -22,11 +22,10 @@ use super::{
     traffic::Traffic,
 };
 use crate::{
+    answer::{Answer, ProblemType},
     fault::Cause,
     proxy::{
-        ProblemType,
         observe::{
-            answer::Answer,
             shadow::{Duplicate, ShadowStats},
             tally::Tally,
         },

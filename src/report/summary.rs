@@ -16,15 +16,15 @@ use super::{
     wording::{Group, duration_text},
 };
 use crate::{
+    answer::{
+        Answer,
+        IdempotencyStatus::{Replayed, Unprotected},
+    },
     fault::Cause,
     plural::pluralize,
     proxy::{
-        IdempotencyStatus::{Replayed, Unprotected},
         cause,
-        observe::{
-            answer::Answer,
-            tally::{RECENT_MINUTES, Tally},
-        },
+        observe::tally::{RECENT_MINUTES, Tally},
     },
     runtime::shutdown::Phase,
 };
@@ -324,11 +324,11 @@ impl<'a> Rows<'a> {
 mod tests {
     use super::*;
     use crate::{
-        fault::Fault,
-        proxy::{
+        answer::{
             IdempotencyStatus::{Executed, InProgress, NotExecuted, Released, Unknown},
             ProblemType,
         },
+        fault::Fault,
         report::traffic::samples::{NOW, ago, answer, route},
     };
 

@@ -10,15 +10,15 @@ use oncegate_core::{
 
 use super::document::{AnswerClass, Party};
 use crate::{
+    answer::{
+        Answer,
+        IdempotencyStatus::{self, *},
+        ProblemType,
+    },
     fault::{Cause, Fault},
     proxy::{
         ConfigSnapshot,
-        IdempotencyStatus::{self, *},
-        ProblemType,
-        observe::{
-            answer::Answer,
-            tally::{RECENT_MINUTES, Tally},
-        },
+        observe::tally::{RECENT_MINUTES, Tally},
     },
 };
 

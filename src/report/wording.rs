@@ -20,13 +20,12 @@ use super::{
     traffic::Traffic,
 };
 use crate::{
+    answer::{Answer, IdempotencyStatus::NotExecuted},
     fault::{Cause, Fault},
     plural::pluralize,
     proxy::{
-        IdempotencyStatus::NotExecuted,
         cause::USED_UP_BY_LOOKUP,
         observe::{
-            answer::Answer,
             route::{DUPLICATE_REMEDY, FieldCount},
             tally::Tally,
         },

@@ -17,10 +17,11 @@ use oncegate_core::{
 };
 use parking_lot::Mutex;
 
-use super::{answer::Answer, shadow::ShadowStats, tally::Counters};
+use super::{shadow::ShadowStats, tally::Counters};
 use crate::{
+    answer::{Answer, ProblemType},
     fault::Cause,
-    proxy::{ProblemType, request::is_key_like},
+    proxy::request::is_key_like,
     telemetry::{LogLimiter, metrics::Sample, timestamp},
 };
 

@@ -21,7 +21,7 @@ use oncegate_core::idempotency::{
     shadow::{FirstOutcome, ShadowDecision},
 };
 
-use crate::proxy::reply::problem::{Problem, ProblemType};
+use crate::{answer::ProblemType, proxy::reply::problem::Problem};
 
 /// How many different pairs of statuses, such as `201 -> 409`, are counted for duplicates. The
 /// upstream chooses the statuses, so their number needs a limit. Further pairs count as `other`.

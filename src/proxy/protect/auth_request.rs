@@ -16,12 +16,13 @@ use url::Url;
 
 use crate::{
     BoxError,
+    answer::IdempotencyStatus,
     fault::Fault,
     proxy::{
         body::{self, Reservation, ResponseBuffer},
         error::LoggedOut,
         passthrough,
-        reply::{self, IdempotencyStatus, Reply, cors},
+        reply::{self, Reply, cors},
         request::RequestContext,
     },
     runtime::shutdown::Phase,

@@ -43,6 +43,7 @@ use super::{
     probe::{self, release_verification::ReleaseVerification},
 };
 use crate::{
+    answer::IdempotencyStatus,
     failpoint::{self, Point},
     fault::Fault,
     proxy::{
@@ -51,7 +52,7 @@ use crate::{
         error::{NoAnswer, ProxyError},
         limits::{self, RoutePermit},
         observe::ObservedRequest,
-        reply::{IdempotencyStatus, Reply, Trailers},
+        reply::{Reply, Trailers},
         request::{InboundHead, client::HalfCloseGrace, key_forwarding},
     },
     telemetry::{

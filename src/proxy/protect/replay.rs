@@ -21,12 +21,13 @@ use super::{
     operation::Operation,
 };
 use crate::{
+    answer::IdempotencyStatus,
     fault::{Cause, Fault},
     proxy::{
         access_log::{AccessLog, CallLog},
         error::ProxyError,
         reply::{
-            self, IdempotencyStatus, Reply,
+            self, Reply,
             content_coding::{self, DecodedBody},
         },
         request::RequestContext,

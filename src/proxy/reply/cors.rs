@@ -29,8 +29,9 @@ use oncegate_core::idempotency::{
     policy::STATUS_HEADER,
 };
 
-use super::{IdempotencyStatus, problem::IsProblem};
+use super::problem::IsProblem;
 use crate::{
+    answer::IdempotencyStatus,
     proxy::body::{self, Body},
     upstream::headers::list,
 };

@@ -6,7 +6,6 @@
 
 pub(crate) mod cause;
 pub(crate) mod detail;
-mod problem_type;
 
 use std::borrow::Cow;
 
@@ -19,12 +18,9 @@ use oncegate_core::idempotency::{
 };
 use serde_json::{Map, Value, json};
 
-pub(crate) use self::problem_type::ProblemType;
-use super::{
-    IdempotencyStatus,
-    error_page::{self, ProblemFormat},
-};
+use super::error_page::{self, ProblemFormat};
 use crate::{
+    answer::{IdempotencyStatus, ProblemType},
     fault::{Cause, Fault},
     proxy::{
         Settings,

@@ -21,12 +21,12 @@ use super::{
     upstream_result::{NotSent, UpstreamResult},
 };
 use crate::{
+    answer::{Answer, IdempotencyStatus},
     proxy::{
         access_log::Timings,
         body::Body,
         error::ProxyError,
-        observe::answer::Answer,
-        reply::{self, IdempotencyStatus, Reply, Trailers},
+        reply::{self, Reply, Trailers},
     },
     runtime::memory_budget::with_guard,
     telemetry::{metrics, timestamp},

@@ -29,10 +29,11 @@ use super::{
 };
 use crate::{
     BoxError,
+    answer::IdempotencyStatus,
     proxy::{
         body::{Body, BodyState, ResponseBuffer},
         limits::RoutePermit,
-        reply::{IdempotencyStatus, Reply},
+        reply::Reply,
     },
     runtime::shutdown::Phase,
     telemetry::metrics,

@@ -22,7 +22,8 @@ const LAYERS: &[(&str, &str)] = &[
     ("routes", "idempotency"),
     ("data_loss", "idempotency"),
     ("fault", "runtime"),
-    ("telemetry", "idempotency file_error tls http_client"),
+    ("answer", "idempotency fault"),
+    ("telemetry", "idempotency file_error answer tls http_client"),
     ("jwt", "idempotency file_error tls http_client telemetry"),
     (
         "store",
@@ -34,11 +35,11 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "proxy",
-        "idempotency runtime fault failpoint tls routes telemetry jwt store upstream",
+        "idempotency runtime fault answer failpoint tls routes telemetry jwt store upstream",
     ),
     (
         "report",
-        "idempotency plural runtime fault routes telemetry store upstream proxy",
+        "idempotency plural runtime fault answer routes telemetry store upstream proxy",
     ),
     (
         "server",

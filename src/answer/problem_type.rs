@@ -118,7 +118,7 @@ impl ProblemType {
         })
     }
 
-    pub(super) fn has_record(self) -> bool {
+    pub(crate) fn has_record(self) -> bool {
         match self {
             Self::InProgress
             | Self::OutcomeUnknown
@@ -146,7 +146,7 @@ impl ProblemType {
     }
 
     /// Returns the kind of error that a Stripe-style SDK should raise for this problem.
-    pub(super) fn sdk_category(self) -> SdkCategory {
+    pub(crate) fn sdk_category(self) -> SdkCategory {
         match self {
             Self::KeyMissing
             | Self::KeyInvalid
@@ -188,7 +188,7 @@ mod tests {
 
     #[test]
     fn reference_lists_exactly_these_types() {
-        let reference = include_str!("../../../../docs/reference/http.md");
+        let reference = include_str!("../../docs/reference/http.md");
         let (_, table) = reference.split_once("| Status | Type | Cause |\n").unwrap();
 
         let rows = table.lines().take_while(|line| line.starts_with('|'));
