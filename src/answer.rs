@@ -1,8 +1,9 @@
-//! What a request has got. This comes from its access line, so it shows a failure of any cause.
+//! What a request has got. The access log, the metrics, the traces and the report all read this.
 
 mod problem_type;
 
 use http::StatusCode;
+use strum::{IntoStaticStr, VariantArray, VariantNames};
 
 pub(crate) use self::problem_type::ProblemType;
 use crate::fault::Cause;
@@ -13,11 +14,14 @@ use crate::fault::Cause;
 pub(crate) struct Answer {
     /// `None` if the client left before the response. So are the next three fields then.
     pub(crate) status: Option<StatusCode>,
-    /// `None` if a request that would not have been protected was rejected.
+    /// The response's `Idempotency-Status`. Without that header, it is `NotExecuted` if oncegate
+    /// refused the request, and otherwise `Unprotected`.
     pub(crate) outcome: Option<IdempotencyStatus>,
     pub(crate) problem: Option<ProblemType>,
     pub(crate) cause: Option<Cause>,
     pub(crate) client_closed: bool,
+    /// Whether the idempotency rules produced the response.
+    pub(crate) is_protected: bool,
     /// Whether the request repeated an earlier one, and was not forwarded for that reason.
     pub(crate) repeat: bool,
     /// Whether the request was unprotected because `request-hash` found no caller.
@@ -25,11 +29,14 @@ pub(crate) struct Answer {
 }
 
 impl Answer {
-    pub(crate) fn logged_outcome(&self) -> Option<&'static str> {
-        match self.status {
-            Some(_) => self.outcome.map(Into::into),
-            None => Some("abandoned"),
-        }
+    pub(crate) const ABANDONED: &str = "abandoned";
+
+    pub(crate) fn is_server_error(&self) -> bool {
+        self.status.is_some_and(|status| status.is_server_error())
+    }
+
+    pub(crate) fn logged_outcome(&self) -> &'static str {
+        self.outcome.map_or(Self::ABANDONED, Into::into)
     }
 
     pub(crate) fn logged_problem(&self) -> Option<&'static str> {
@@ -43,7 +50,7 @@ impl Answer {
 
 /// The value of the `Idempotency-Status` response header.
 #[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr, strum::VariantNames,
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr, VariantArray, VariantNames,
 )]
 #[strum(serialize_all = "kebab-case")]
 pub enum IdempotencyStatus {

@@ -7,7 +7,7 @@ groups:
   - name: oncegate
     rules:
       - alert: OncegateClientBlocked
-        expr: sum by (job, route) (increase(oncegate_requests_total{outcome="unknown_blocked"}[5m])) > 0
+        expr: sum by (job, route) (increase(oncegate_blocked_retries_total[5m])) > 0
         for: 15m
         labels:
           severity: page
@@ -246,7 +246,7 @@ groups:
           runbook: docs/troubleshooting.md#instances-use-different-stores
 
       - alert: OncegateBypassInUse
-        expr: sum by (job, instance, route) (increase(oncegate_requests_total{outcome="bypassed"}[5m])) > 0
+        expr: sum by (job, instance, route) (increase(oncegate_bypassed_requests_total[5m])) > 0
         labels:
           severity: page
         annotations:
@@ -308,7 +308,7 @@ groups:
           runbook: docs/troubleshooting.md#upstream-unreachable
 
       - alert: OncegateOverheadHigh
-        expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(oncegate_overhead_seconds_bucket{outcome=~"executed|replayed"}[10m]))) > 0.005
+        expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(oncegate_overhead_seconds_bucket{outcome=~"executed|unrecorded"}[10m]))) > 0.005
         for: 10m
         labels:
           severity: ticket

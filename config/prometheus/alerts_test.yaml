@@ -15,9 +15,9 @@ tests:
       - series: 'oncegate_unknown_oldest_age_seconds{job="oncegate",instance="proxy-2",route="pay"}'
         values: '0+60x31 0'
       # On `pay`, one of the instances refuses a retry every four minutes, from minute 2 to 22.
-      - series: 'oncegate_requests_total{job="oncegate",instance="proxy-1",route="pay",outcome="unknown_blocked"}'
+      - series: 'oncegate_blocked_retries_total{job="oncegate",instance="proxy-1",route="pay"}'
         values: '0 0 1+0x7 2+0x7 3+0x14'
-      - series: 'oncegate_requests_total{job="oncegate",instance="proxy-2",route="pay",outcome="unknown_blocked"}'
+      - series: 'oncegate_blocked_retries_total{job="oncegate",instance="proxy-2",route="pay"}'
         values: '0+0x5 1+0x7 2+0x7 3+0x10'
     alert_rule_test:
       - eval_time: 16m
@@ -161,7 +161,7 @@ tests:
         values: '1+0x30'
       - series: 'oncegate_unknown_oldest_age_seconds{job="oncegate",instance="proxy-1",route="pay"}'
         values: '86400+60x30'
-      - series: 'oncegate_requests_total{job="oncegate",instance="proxy-1",route="pay",outcome="unknown_blocked"}'
+      - series: 'oncegate_blocked_retries_total{job="oncegate",instance="proxy-1",route="pay"}'
         values: '0 0 0 1 2 3+0x12 4+0x12'
     alert_rule_test:
       - eval_time: 4m
@@ -731,7 +731,7 @@ tests:
 
   - interval: 1m
     input_series:
-      - series: 'oncegate_requests_total{job="oncegate",instance="proxy-1",route="pay",mode="enforce",outcome="bypassed"}'
+      - series: 'oncegate_bypassed_requests_total{job="oncegate",instance="proxy-1",route="pay"}'
         values: '0 0 0 1 2 3 3 3 3 3 3 3 3 3 3 3'
     alert_rule_test:
       - eval_time: 0m
@@ -1004,4 +1004,44 @@ tests:
               runbook: docs/troubleshooting.md#a-certificate-expires
       - eval_time: 97h
         alertname: OncegateCertificateExpiresSoon
+        exp_alerts: []
+
+  # Requests without a key have the same outcome as bypassed ones.
+  - interval: 1m
+    input_series:
+      - series: 'oncegate_requests_total{job="oncegate",instance="proxy-1",route="pay",mode="enforce",outcome="unprotected"}'
+        values: '0+10x20'
+      - series: 'oncegate_bypassed_requests_total{job="oncegate",instance="proxy-1",route="pay"}'
+        values: '0x20'
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: OncegateBypassInUse
+        exp_alerts: []
+
+  # A first attempt's 502 has the same outcome and problem as a blocked retry.
+  - interval: 1m
+    input_series:
+      - series: 'oncegate_requests_total{job="oncegate",instance="proxy-1",route="pay",mode="enforce",outcome="unknown"}'
+        values: '0+10x20'
+      - series: 'oncegate_problems_total{job="oncegate",instance="proxy-1",route="pay",problem="outcome-unknown"}'
+        values: '0+10x20'
+      - series: 'oncegate_blocked_retries_total{job="oncegate",instance="proxy-1",route="pay"}'
+        values: '0x20'
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: OncegateClientBlocked
+        exp_alerts: []
+
+  # A retry that waits for its original polls the store, which counts as overhead.
+  - interval: 1m
+    input_series:
+      - series: 'oncegate_overhead_seconds_bucket{job="oncegate",instance="proxy-1",route="pay",outcome="replayed",le="0.005"}'
+        values: '0x20'
+      - series: 'oncegate_overhead_seconds_bucket{job="oncegate",instance="proxy-1",route="pay",outcome="replayed",le="0.1"}'
+        values: '0+10x20'
+      - series: 'oncegate_overhead_seconds_bucket{job="oncegate",instance="proxy-1",route="pay",outcome="replayed",le="+Inf"}'
+        values: '0+10x20'
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: OncegateOverheadHigh
         exp_alerts: []

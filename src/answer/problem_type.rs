@@ -2,14 +2,14 @@
 
 use http::StatusCode;
 use oncegate_core::idempotency::protocol::rejection::SdkCategory;
+use strum::{Display, IntoStaticStr, VariantArray};
 
 use crate::fault::Fault;
 
 /// The kind of a problem. It converts to the end of the `type` URI, such as `key-missing`.
 #[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::Display, strum::IntoStaticStr,
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Display, IntoStaticStr, VariantArray,
 )]
-#[cfg_attr(test, derive(strum::VariantNames))]
 #[strum(serialize_all = "kebab-case")]
 pub(crate) enum ProblemType {
     /// The route requires a key, and the request has none.
@@ -182,8 +182,6 @@ impl ProblemType {
 mod tests {
     use std::collections::BTreeSet;
 
-    use strum::VariantNames;
-
     use super::*;
 
     #[test]
@@ -194,6 +192,9 @@ mod tests {
         let rows = table.lines().take_while(|line| line.starts_with('|'));
         let documented: BTreeSet<_> = rows.filter_map(|row| row.split('`').nth(1)).collect();
 
-        assert_eq!(documented, ProblemType::VARIANTS.iter().copied().collect());
+        assert_eq!(
+            documented,
+            ProblemType::VARIANTS.iter().map(<&str>::from).collect()
+        );
     }
 }

@@ -30,8 +30,8 @@ use crate::{
     answer::{Answer, IdempotencyStatus, ProblemType},
     fault::Cause,
     telemetry::{
-        metrics::{AnswerKind, RequestOutcome, RouteMetrics},
-        otlp::{RequestInfo, RequestSpan, ResponseInfo},
+        metrics::RouteMetrics,
+        otlp::{RequestInfo, RequestSpan},
         timestamp,
         trace_context::{TraceContext, TraceId},
     },
@@ -94,14 +94,19 @@ pub(crate) struct AccessLog {
     /// Where the answer is counted, or `None` if the request has no key.
     recent_answers: Option<Arc<Counters<Answer>>>,
     /// Whether the request is unprotected because `request-hash` has found no caller.
-    has_no_caller: bool,
+    pub(super) has_no_caller: bool,
     pub(super) record_id: Option<RecordId>,
     pub(super) upstream: Option<LastAddress>,
     pub(super) is_cancellation: bool,
-    /// The `outcome` label of the request metrics. It starts as `Abandoned`, because a disconnect
-    /// can drop the request at any point. Every other ending overwrites it.
-    pub(super) outcome: RequestOutcome,
-    idempotency_status: Option<IdempotencyStatus>,
+    /// Whether the request went to the upstream without a claim.
+    pub(super) is_passed_through: bool,
+    /// Whether the request was refused because of an earlier attempt.
+    pub(super) is_refused_repeat: bool,
+    /// Whether oncegate stopped waiting because the client had closed its side. That still produces
+    /// an error response, which the answer leaves out.
+    pub(super) is_abandoned: bool,
+    /// The header of the response, if it has one.
+    pub(super) idempotency_status: Option<IdempotencyStatus>,
     problem: Option<ProblemType>,
     /// Why the request has its `problem` or, without one, why it is unprotected or denied.
     pub(super) cause: Option<Cause>,
@@ -145,7 +150,9 @@ impl AccessLog {
             record_id: None,
             upstream: None,
             is_cancellation: false,
-            outcome: RequestOutcome::Abandoned,
+            is_passed_through: false,
+            is_refused_repeat: false,
+            is_abandoned: false,
             idempotency_status: None,
             problem: None,
             cause: None,
@@ -240,57 +247,15 @@ impl AccessLog {
         self.client_ids.trace.map(|context| context.trace)
     }
 
-    pub(super) fn set_problem(&mut self, problem: &Problem, outcome: RequestOutcome) {
-        self.outcome = outcome;
+    pub(super) fn set_problem(&mut self, problem: &Problem) {
         self.problem = Some(problem.kind);
         self.cause = problem.cause;
     }
 
-    /// Counts the answer for the report, once its outcome and `Idempotency-Status` are set.
-    pub(super) fn count_answer(&self, config: &ConfigSnapshot, route: &Route, status: StatusCode) {
-        let Some(kind) = self.answer_kind(status) else {
-            return;
-        };
-
-        self.route_metrics.answers.get(kind).inc();
-        if kind == AnswerKind::Rejected
-            && let Some(problem_type) = self.problem
-        {
-            config.observations(route).record_rejection(problem_type);
-        }
-    }
-
-    fn answer_kind(&self, status: StatusCode) -> Option<AnswerKind> {
-        if self.outcome == RequestOutcome::Abandoned {
-            return None;
-        }
-
-        match self.idempotency_status {
-            // The header of a retry's `response-not-stored` describes the first request.
-            Some(IdempotencyStatus::Executed) if self.outcome == RequestOutcome::NotStored => {
-                Some(AnswerKind::Rejected)
-            }
-            // The execution counts the upstream's 5xx, which may also arrive after the answer.
-            Some(IdempotencyStatus::Executed)
-                if status.is_server_error() && self.problem.is_none() =>
-            {
-                None
-            }
-            Some(IdempotencyStatus::Executed) => Some(AnswerKind::Executed),
-            Some(IdempotencyStatus::Replayed) => Some(AnswerKind::Replayed),
-            Some(IdempotencyStatus::Released) => Some(AnswerKind::Released),
-            // Cancellations, and executions whose outcome is unknown, have counts of their own.
-            Some(IdempotencyStatus::Cancelled) => None,
-            Some(IdempotencyStatus::Unknown) if self.outcome == RequestOutcome::Executed => None,
-            Some(
-                IdempotencyStatus::Unknown
-                | IdempotencyStatus::InProgress
-                | IdempotencyStatus::Mismatch
-                | IdempotencyStatus::Unrecorded
-                | IdempotencyStatus::Unprotected
-                | IdempotencyStatus::NotExecuted,
-            )
-            | None => self.problem.is_some().then_some(AnswerKind::Rejected),
+    /// Blames the lookup if the upstream's `status` refuses a caller whom it has just accepted.
+    pub(super) fn explain_refusal(&mut self, inbound: &InboundHead, status: StatusCode) {
+        if inbound.is_refused_after_lookup(status) {
+            self.cause = Some(cause::USED_UP_BY_LOOKUP);
         }
     }
 
@@ -301,10 +266,6 @@ impl AccessLog {
 
         let histogram = self.route_metrics.upstream.get(status.into());
         histogram.observe(elapsed);
-    }
-
-    pub(super) fn set_idempotency_status(&mut self, idempotency_status: IdempotencyStatus) {
-        self.idempotency_status = Some(idempotency_status);
     }
 
     /// Returns whether the idempotency rules produced the response, as opposed to forwarding the
@@ -319,8 +280,9 @@ impl AccessLog {
     pub(crate) fn record_response(&mut self, status: StatusCode) {
         self.status = Some(status);
 
+        let answer = self.answer(self.status);
         let overhead = self.timings.overhead(self.started.elapsed());
-        self.route_metrics.record_outcome(self.outcome, overhead);
+        self.route_metrics.record_answer(&answer, overhead);
     }
 
     pub(crate) fn has_response(&self) -> bool {
@@ -331,25 +293,30 @@ impl AccessLog {
         self.bytes = self.bytes.saturating_add(bytes as u64);
     }
 
-    fn answer(&self) -> Answer {
-        // A disconnect during the upload still produces an error response. The client never
-        // receives that response, so its status and problem are left out.
-        if self.outcome == RequestOutcome::Abandoned {
+    /// Classifies the request. `status` is that of its response, if it has one.
+    pub(super) fn answer(&self, status: Option<StatusCode>) -> Answer {
+        if status.is_none() || self.is_abandoned {
             return Answer {
                 client_closed: self.client_closed,
                 ..Answer::default()
             };
         }
 
-        let is_passthrough = self.outcome == RequestOutcome::Passthrough;
-        let unprotected = is_passthrough.then_some(IdempotencyStatus::Unprotected);
+        let outcome = match self.idempotency_status {
+            Some(header) => header,
+            None if self.problem.is_some() && !self.is_passed_through => {
+                IdempotencyStatus::NotExecuted
+            }
+            None => IdempotencyStatus::Unprotected,
+        };
         Answer {
-            status: self.status,
-            outcome: self.idempotency_status.or(unprotected),
+            status,
+            outcome: Some(outcome),
             problem: self.problem,
             cause: self.cause,
             client_closed: self.client_closed,
-            repeat: is_repeat(self.outcome),
+            is_protected: self.is_protected(),
+            repeat: self.is_refused_repeat || outcome == IdempotencyStatus::Replayed,
             has_no_caller: self.has_no_caller,
         }
     }
@@ -393,28 +360,21 @@ impl AccessLog {
 impl Drop for AccessLog {
     fn drop(&mut self) {
         let total = self.started.elapsed();
+        let answer = self.answer(self.status);
 
         // If the client has disconnected before `record_response`, the request is not counted yet.
         if self.status.is_none() {
-            self.outcome = RequestOutcome::Abandoned;
             let overhead = self.timings.overhead(total);
-            self.route_metrics.record_outcome(self.outcome, overhead);
+            self.route_metrics.record_answer(&answer, overhead);
         }
-        let histogram = self.route_metrics.durations.get(self.outcome);
-        histogram.observe(total);
+        self.route_metrics.record_duration(&answer, total);
 
-        let answer = self.answer();
         if let Some(recent_answers) = &self.recent_answers {
             recent_answers.add(answer, timestamp::now());
         }
 
         self.write(&answer, total);
-        self.span.end(|| ResponseInfo {
-            status: answer.status,
-            outcome: answer.logged_outcome(),
-            problem: answer.logged_problem(),
-            record_id: self.record_id,
-        });
+        self.span.end(&answer, self.record_id);
     }
 }
 
@@ -429,18 +389,6 @@ fn is_counted(admission: &Admission, settings: &Settings, headers: &HeaderMap) -
         | Admission::Shadow(Ok(_) | Err(Rejection::KeyInvalid(_))) => true,
         Admission::Passthrough(_) | Admission::Shadow(Err(_)) => settings.has_key_header(headers),
     }
-}
-
-/// Returns whether a request repeated an earlier one, and was not forwarded for that reason.
-fn is_repeat(outcome: RequestOutcome) -> bool {
-    matches!(
-        outcome,
-        RequestOutcome::Replayed
-            | RequestOutcome::Waited
-            | RequestOutcome::Conflict
-            | RequestOutcome::UnknownBlocked
-            | RequestOutcome::NotStored
-    )
 }
 
 fn seconds(duration: Duration) -> f64 {

@@ -27,17 +27,17 @@ use super::{
 use crate::{
     answer::{IdempotencyStatus, ProblemType},
     fault::{Cause, Fault},
-    telemetry::metrics::RequestOutcome,
 };
 
 /// Why a routed request gets a problem document instead of an upstream or stored response.
 #[derive(Debug, derive_more::From)]
 pub(super) enum ProxyError {
     /// The idempotency rules or a limit reject the request.
-    #[from]
-    Rejected(Rejection),
-    /// Like `Rejected`, with a more exact cause for the log than `rejection` holds.
-    RejectedBecause { rejection: Rejection, cause: Cause },
+    Rejected {
+        rejection: Rejection,
+        /// A more exact cause for the log than `rejection` holds.
+        cause: Option<Cause>,
+    },
     #[from]
     Protocol(ProtocolError),
     /// The client disconnected while waiting for another request with its key. `started_at` is when
@@ -86,9 +86,18 @@ pub(crate) struct LoggedOut {
     pub(super) cors_headers: HeaderList,
 }
 
+impl From<Rejection> for ProxyError {
+    fn from(rejection: Rejection) -> Self {
+        Self::Rejected {
+            rejection,
+            cause: None,
+        }
+    }
+}
+
 impl From<Overload> for ProxyError {
     fn from(limit: Overload) -> Self {
-        Self::Rejected(Rejection::Overloaded(limit))
+        Rejection::Overloaded(limit).into()
     }
 }
 
@@ -100,44 +109,40 @@ impl ProxyError {
         upload: &mut impl Upload,
         access: &mut AccessLog,
     ) -> impl Future<Output = Reply> {
-        if let Self::Rejected(Rejection::Overloaded(limit)) = self {
+        if let Some(&Rejection::Overloaded(limit)) = self.rejection() {
             context.proxy.metrics.limits_reached.inc(limit);
             limits::log_overload(limit, &route.name);
         }
 
+        access.is_abandoned = matches!(self, Self::ClientDisconnected { .. });
+        access.is_refused_repeat = matches!(
+            self.rejection(),
+            Some(
+                Rejection::InProgress { .. }
+                    | Rejection::OutcomeUnknown { .. }
+                    | Rejection::ResponseNotStored { .. }
+            )
+        );
+
         let request = &context.inbound.parts;
         let problem = self.to_problem(&route.policy, &request.headers);
-        problem_reply(
-            problem,
-            self.outcome(),
-            &context.config,
-            request,
-            upload,
-            access,
-        )
+        problem_reply(problem, &context.config, request, upload, access)
     }
 
-    fn outcome(&self) -> RequestOutcome {
-        match self {
-            Self::Rejected(rejection)
-            | Self::RejectedBecause { rejection, .. }
-            | Self::Settling { rejection, .. } => RequestOutcome::from_rejection(rejection),
-            Self::Protocol(_) => RequestOutcome::Invalid,
-            Self::ClientDisconnected { .. } => RequestOutcome::Abandoned,
-            Self::StillRunning | Self::NoResponse(_) | Self::ResponseTruncated { .. } => {
-                RequestOutcome::Executed
-            }
-            Self::LoggedOut(_) | Self::AuthorizationFailed(_) | Self::AuthorizationTimedOut => {
-                RequestOutcome::Denied
-            }
+    fn rejection(&self) -> Option<&Rejection> {
+        if let Self::Rejected { rejection, .. } | Self::Settling { rejection, .. } = self {
+            Some(rejection)
+        } else {
+            None
         }
     }
 
     fn to_problem(&self, policy: &Policy, headers: &HeaderMap) -> Problem {
         match self {
-            Self::Rejected(rejection) => Problem::rejection(rejection, policy, headers),
-            Self::RejectedBecause { rejection, cause } => {
-                Problem::rejection(rejection, policy, headers).with_cause(*cause)
+            Self::Rejected { rejection, cause } => {
+                let mut problem = Problem::rejection(rejection, policy, headers);
+                problem.cause = cause.or(problem.cause);
+                problem
             }
             Self::Settling {
                 rejection,
@@ -244,14 +249,13 @@ fn response_truncated(
 /// drains it or closes the connection.
 pub(super) async fn problem_reply(
     problem: Problem,
-    outcome: RequestOutcome,
     config: &ConfigSnapshot,
     request: &Parts,
     upload: &mut impl Upload,
     access: &mut AccessLog,
 ) -> Reply {
     let problem = problem.with_record_id(access.record_id);
-    access.set_problem(&problem, outcome);
+    access.set_problem(&problem);
 
     // Do not wait for the rest of a body that has already timed out.
     let is_timeout = problem.kind == ProblemType::RequestTimeout;
@@ -265,11 +269,7 @@ pub(super) async fn problem_reply(
     let format = ProblemFormat::for_request(&request.headers);
     let mut response = problem.into_response(format, &config.settings);
     discard_upload(request, upload, unread, response.headers_mut()).await;
-    Reply {
-        response,
-        status,
-        outcome,
-    }
+    Reply { response, status }
 }
 
 #[cfg(test)]

@@ -29,11 +29,7 @@ use super::{
 use crate::{
     answer::ProblemType,
     runtime::shutdown,
-    telemetry::{
-        log::with_sources,
-        metrics::{RequestOutcome, UpstreamPhase},
-        otlp::UpstreamSpan,
-    },
+    telemetry::{log::with_sources, metrics::UpstreamPhase, otlp::UpstreamSpan},
     upstream::{Destination, RequestBody, UpstreamBody, headers},
 };
 
@@ -96,7 +92,7 @@ pub(super) async fn forward(
         Ok(head) => head,
         Err(error) => {
             let problem = Problem::protocol_error(error);
-            access.set_problem(&problem, RequestOutcome::Invalid);
+            access.set_problem(&problem);
             let response = problem.into_response(context.problem_format, &context.config.settings);
             return ForwardResult {
                 response,
@@ -105,7 +101,6 @@ pub(super) async fn forward(
         }
     };
 
-    access.outcome = RequestOutcome::Passthrough;
     let is_get = head.method == Method::GET;
 
     // The call is boxed, so that its state does not enlarge the future of every request.
@@ -164,6 +159,7 @@ pub(super) fn call_upstream<'a>(
         context.cancel == CancelHeader::Absent,
         "a cancellation must never be forwarded"
     );
+    access.is_passed_through = true;
 
     let address = || context.config.upstream.settings().address();
     let span = access
@@ -344,12 +340,9 @@ fn problem_response(
     progress: &UploadProgress,
     access: &mut AccessLog,
 ) -> Response<Body> {
-    let logged_outcome = match reason {
-        NoResponse::ClientDisconnected => RequestOutcome::Abandoned,
-        NoResponse::Failed(_) | NoResponse::TimedOut => RequestOutcome::Passthrough,
-    };
+    access.is_abandoned = matches!(reason, NoResponse::ClientDisconnected);
     let problem = reason.report_as_problem(&context.proxy, progress, &access.call_log());
-    access.set_problem(&problem, logged_outcome);
+    access.set_problem(&problem);
 
     // HTTP/2 does not allow a `Connection` header (RFC 9113 §8.2.2).
     let must_close = problem.close && context.inbound.parts.version != Version::HTTP_2;

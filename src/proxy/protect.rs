@@ -47,7 +47,7 @@ use crate::{
     answer::IdempotencyStatus,
     fault::Cause,
     store::StoreError,
-    telemetry::metrics::RequestOutcome,
+    telemetry::metrics::RouteEvent,
     upstream::{TrialResult, WaitState, headers::RequestKind},
 };
 
@@ -190,7 +190,7 @@ async fn forward_without_caller(
         Some(parsed) => parsed.bytes,
         None => read_body(context, route.policy.max_request_body, upload, access).await?,
     };
-    forward_unclaimed(context, body, RequestOutcome::Passthrough, access).await
+    forward_unclaimed(context, body, access).await
 }
 
 /// Forwards the request without a claim, because the store is down and the route has
@@ -202,17 +202,18 @@ async fn bypass(operation: &Operation<'_>, access: &mut AccessLog) -> Result<Rep
     let _permit = context.route_permit(operation.route)?;
 
     context.proxy.observations.record_bypass();
+    operation.metrics().record(RouteEvent::Bypassed);
     access.cause = Some(StoreError::unreachable_cause());
 
-    let body = operation.body.clone();
-    forward_unclaimed(context, body, RequestOutcome::Bypassed, access).await
+    let reply = forward_unclaimed(context, operation.body.clone(), access).await?;
+    access.explain_refusal(&context.inbound, reply.response.status());
+    Ok(reply)
 }
 
 /// Sends a buffered request that has no claim, and returns the response without storing it.
 async fn forward_unclaimed(
     context: &RequestContext,
     body: Bytes,
-    outcome: RequestOutcome,
     access: &mut AccessLog,
 ) -> Result<Reply, ProxyError> {
     let head = context.outbound_head(RequestKind::Protected)?;
@@ -225,7 +226,6 @@ async fn forward_unclaimed(
     Ok(Reply {
         response,
         status: IdempotencyStatus::Unprotected,
-        outcome,
     })
 }
 
@@ -253,7 +253,6 @@ async fn cancel(
 
     let reply = problem_reply(
         Problem::cancelled(),
-        RequestOutcome::Cancelled,
         &context.config,
         &context.inbound.parts,
         upload,

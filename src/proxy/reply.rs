@@ -19,11 +19,7 @@ use oncegate_core::idempotency::{
 };
 
 use super::body::{self, Body};
-use crate::{
-    answer::IdempotencyStatus,
-    telemetry::{metrics::RequestOutcome, trace_context::TraceContext},
-    upstream::headers,
-};
+use crate::{answer::IdempotencyStatus, telemetry::trace_context::TraceContext, upstream::headers};
 
 const STATUS: HeaderName = HeaderName::from_static(STATUS_HEADER);
 const REPLAYED: HeaderName = HeaderName::from_static(REPLAYED_HEADER);
@@ -31,11 +27,10 @@ const REPLAYED: HeaderName = HeaderName::from_static(REPLAYED_HEADER);
 /// The spare capacity that a replay has for the headers that the proxy adds.
 const ADDED_HEADERS: usize = 4;
 
-/// A response, with the values to report for it in `Idempotency-Status` and in metrics.
+/// A response, with the value for its `Idempotency-Status`.
 pub(super) struct Reply {
     pub(super) response: Response<Body>,
     pub(super) status: IdempotencyStatus,
-    pub(super) outcome: RequestOutcome,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -38,10 +38,7 @@ use super::{
     },
     shadow::{self, AdmittedKey},
 };
-use crate::{
-    answer::IdempotencyStatus, fault::Cause, runtime::shutdown::Phase,
-    telemetry::metrics::RequestOutcome,
-};
+use crate::{answer::IdempotencyStatus, fault::Cause, runtime::shutdown::Phase};
 
 pub(crate) enum Prepared<U> {
     Valid(Box<ValidRequest<U>>),
@@ -202,7 +199,8 @@ pub(crate) async fn respond(
             let upload = Resumed::new(buffered, upload).boxed_unsync();
             let ForwardResult { response, .. } =
                 passthrough::forward(&mut context, upload, upgrade, access).await;
-            access.count_answer(&context.config, &route, response.status());
+            let answer = access.answer(Some(response.status()));
+            context.config.observations(&route).record_answer(&answer);
             return response;
         }
     };
@@ -212,22 +210,14 @@ pub(crate) async fn respond(
         Err(error) => Box::pin(error.into_reply(&context, &route, &mut upload, access)).await,
     };
 
-    let status = reply.response.status();
-    let was_forwarded = matches!(
-        reply.outcome,
-        RequestOutcome::Executed | RequestOutcome::Bypassed
-    );
-    if was_forwarded && context.inbound.is_refused_after_lookup(status) {
-        access.cause = Some(cause::USED_UP_BY_LOOKUP);
-    }
-
-    access.outcome = reply.outcome;
-
     // A hash that has turned out to have no caller is answered like any request without a key.
-    if needs_idempotency_status && reply.outcome != RequestOutcome::Passthrough {
+    let is_keyless = access.has_no_caller && reply.status == IdempotencyStatus::Unprotected;
+    if needs_idempotency_status && !is_keyless {
         add_idempotency_status(&mut reply, &context.inbound.parts, access);
     }
-    access.count_answer(&context.config, &route, status);
+
+    let answer = access.answer(Some(reply.response.status()));
+    context.config.observations(&route).record_answer(&answer);
     reply.response
 }
 
@@ -243,8 +233,7 @@ async fn reject_malformed(
     } = &mut *request;
 
     let problem = Problem::protocol_error(*error);
-    let outcome = RequestOutcome::Invalid;
-    let reply = problem_reply(problem, outcome, config, parts, upload, access).await;
+    let reply = problem_reply(problem, config, parts, upload, access).await;
     finish_unrouted(reply, config, parts, access)
 }
 
@@ -255,7 +244,6 @@ fn final_recipient_reply() -> Reply {
     Reply {
         response,
         status: IdempotencyStatus::NotExecuted,
-        outcome: RequestOutcome::Passthrough,
     }
 }
 
@@ -265,8 +253,6 @@ fn finish_unrouted(
     request: &Parts,
     access: &mut AccessLog,
 ) -> Response<Body> {
-    access.outcome = reply.outcome;
-
     let Routed {
         route, admission, ..
     } = estimate_route(config, request);
@@ -300,5 +286,5 @@ fn estimate_route<'c>(config: &'c ConfigSnapshot, request: &Parts) -> Routed<'c>
 
 fn add_idempotency_status(reply: &mut Reply, request: &Parts, access: &mut AccessLog) {
     add_idempotency_headers(reply.response.headers_mut(), reply.status, &request.headers);
-    access.set_idempotency_status(reply.status);
+    access.idempotency_status = Some(reply.status);
 }

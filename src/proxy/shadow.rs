@@ -138,8 +138,8 @@ pub(super) async fn forward(
         ForwardOutcome::Responded => Some(response.status()),
         ForwardOutcome::NotSent | ForwardOutcome::Lost => None,
     };
-    if status.is_some_and(|status| inbound.is_refused_after_lookup(status)) {
-        access.cause = Some(cause::USED_UP_BY_LOOKUP);
+    if let Some(status) = status {
+        access.explain_refusal(&inbound, status);
     }
 
     let disposition = predict_disposition(&route, &inbound, &response, outcome);

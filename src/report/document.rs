@@ -95,7 +95,7 @@ pub(crate) struct RouteReport {
 pub(crate) struct AnswerGroup {
     /// Null if the client left before the response.
     pub(crate) status: Option<u16>,
-    pub(crate) outcome: Option<String>,
+    pub(crate) outcome: String,
     pub(crate) problem: Option<String>,
     pub(crate) cause: Option<String>,
     /// Whether the client had closed its connection, and so probably did not get the answer.

@@ -22,7 +22,7 @@ use super::{
     traffic::Traffic,
 };
 use crate::{
-    answer::{Answer, ProblemType},
+    answer::{Answer, IdempotencyStatus, ProblemType},
     fault::Cause,
     proxy::{
         observe::{
@@ -32,7 +32,7 @@ use crate::{
         protect::probe::verification::{Absence, History},
     },
     runtime::boot_time::BootTime,
-    telemetry::timestamp,
+    telemetry::{metrics::RouteEvent, timestamp},
 };
 
 impl Instance<'_> {
@@ -47,14 +47,14 @@ impl Instance<'_> {
         let observations = self.config.observations(route);
         let (counts, without_key) = (observations.counts(), observations.without_key());
 
-        let totals = self.config.route_metrics(route).totals();
+        let metrics = self.config.route_metrics(route);
         let requests = Requests {
-            executed: totals.executed,
-            server_errors: totals.server_errors,
-            replayed: totals.replayed,
-            released: totals.released,
-            unknown: totals.unknown,
-            cancelled: totals.cancelled,
+            executed: observations.executed(),
+            server_errors: metrics.count(RouteEvent::StoredServerError),
+            replayed: metrics.requests(IdempotencyStatus::Replayed),
+            released: metrics.requests(IdempotencyStatus::Released),
+            unknown: metrics.unknown.total(),
+            cancelled: metrics.requests(IdempotencyStatus::Cancelled),
             rejected: by_name(&counts.rejected),
             without_key,
         };
@@ -175,12 +175,13 @@ impl Traffic<'_> {
         for &(mut answer, tally) in &self.answers {
             answer.cause = answer.logged_cause().map(Cause::no_fault);
             answer.has_no_caller = false;
+            answer.is_protected = false;
             *merged.entry(answer).or_default() += tally;
         }
 
         let mut groups = Vec::from_iter(merged.iter().map(|(answer, tally)| AnswerGroup {
             status: answer.status.map(u16::from),
-            outcome: answer.logged_outcome().map(str::to_owned),
+            outcome: answer.logged_outcome().to_owned(),
             problem: answer.logged_problem().map(str::to_owned),
             cause: answer.logged_cause().map(str::to_owned),
             client_closed: answer.client_closed,

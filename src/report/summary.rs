@@ -174,7 +174,7 @@ fn summarize(
 
 fn is_protected(answer: &Answer, mode: Mode) -> bool {
     match answer.status {
-        Some(_) => answer.outcome.is_some_and(|outcome| outcome != Unprotected),
+        Some(_) => answer.is_protected,
         None => mode == Mode::Enforce,
     }
 }
@@ -257,10 +257,7 @@ impl Label {
             return Self::Refusals { cause };
         }
 
-        let name = answer
-            .logged_problem()
-            .or(answer.logged_outcome())
-            .unwrap_or_default();
+        let name = answer.logged_problem().unwrap_or(answer.logged_outcome());
         let mut text = match answer.cause.map(cause_text) {
             // A success is listed only because it was not protected, so only the cause matters.
             Some(cause) if answer.is_delivered_success() => cause,

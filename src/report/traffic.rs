@@ -245,10 +245,6 @@ impl Answer {
         self.is_success() && !self.client_closed
     }
 
-    pub(super) fn is_server_error(&self) -> bool {
-        self.status.is_some_and(|status| status.is_server_error())
-    }
-
     /// Returns whether the request was refused because its original was still running.
     pub(super) fn is_early_repeat(&self) -> bool {
         self.problem == Some(ProblemType::InProgress)
@@ -365,6 +361,7 @@ pub(super) mod samples {
         Answer {
             status: StatusCode::from_u16(status).ok(),
             outcome: Some(outcome),
+            is_protected: outcome != Unprotected,
             repeat: outcome == Replayed,
             ..Answer::default()
         }

@@ -24,10 +24,8 @@ use prometheus_client::{
 };
 
 pub(crate) use self::{
-    label_values::{
-        Limit, ProbeVerdict, RequestOutcome, ResolvedBy, StoreErrorKind, StoreOp, UpstreamPhase,
-    },
-    route::{AnswerKind, RouteEvent, RouteMetrics},
+    label_values::{Limit, ProbeVerdict, ResolvedBy, StoreErrorKind, StoreOp, UpstreamPhase},
+    route::{RouteEvent, RouteMetrics},
     series::{GaugeGuard, Sample},
     store::StoreMetrics,
 };
@@ -279,6 +277,14 @@ mod tests {
     use strum::VariantArray;
 
     use super::*;
+    use crate::answer::{Answer, IdempotencyStatus};
+
+    fn answer(outcome: IdempotencyStatus) -> Answer {
+        Answer {
+            outcome: Some(outcome),
+            ..Answer::default()
+        }
+    }
 
     fn scrape(metrics: &Metrics) -> String {
         metrics.encode(None).1
@@ -312,7 +318,7 @@ mod tests {
         let _series = metrics.route(&"pay".into(), Mode::Enforce);
         let text = scrape(&metrics);
 
-        for outcome in RequestOutcome::VARIANTS {
+        for outcome in IdempotencyStatus::VARIANTS {
             let label: &str = outcome.into();
             assert_has(
                 &text,
@@ -330,18 +336,24 @@ mod tests {
             &text,
             "oncegate_unknown_outcomes_total{route=\"pay\",reason=\"response_lost\"} 0",
         );
+        assert_has(
+            &text,
+            "oncegate_problems_total{route=\"pay\",problem=\"key-reused\"} 0",
+        );
         assert_has(&text, "oncegate_executions_in_flight{route=\"pay\"} 0");
     }
 
     #[test]
     fn same_route_shares_counters() {
         let metrics = Metrics::new();
-        metrics
-            .route(&"pay".into(), Mode::Enforce)
-            .record_outcome(RequestOutcome::Replayed, Duration::from_micros(70));
-        metrics
-            .route(&"pay".into(), Mode::Enforce)
-            .record_outcome(RequestOutcome::Replayed, Duration::from_micros(70));
+        metrics.route(&"pay".into(), Mode::Enforce).record_answer(
+            &answer(IdempotencyStatus::Replayed),
+            Duration::from_micros(70),
+        );
+        metrics.route(&"pay".into(), Mode::Enforce).record_answer(
+            &answer(IdempotencyStatus::Replayed),
+            Duration::from_micros(70),
+        );
         assert_has(
             &scrape(&metrics),
             "oncegate_requests_total{route=\"pay\",mode=\"enforce\",outcome=\"replayed\"} 2",
@@ -357,7 +369,7 @@ mod tests {
             Duration::from_micros(51),
             Duration::from_secs(2),
         ] {
-            series.record_outcome(RequestOutcome::Executed, elapsed);
+            series.record_answer(&answer(IdempotencyStatus::Executed), elapsed);
         }
 
         let text = scrape(&metrics);

@@ -8,8 +8,7 @@
 
 use std::time::Duration;
 
-use http::{Method, StatusCode, Version};
-use oncegate_core::idempotency::RecordId;
+use http::{Method, Version};
 use tokio::time::Instant;
 
 use super::trace_context::TraceContext;
@@ -99,17 +98,4 @@ pub struct RequestInfo<'a> {
     pub version: Version,
     /// When the request headers were received.
     pub started: Instant,
-}
-
-/// The data added to a request's span when it ends.
-#[derive(Debug)]
-pub struct ResponseInfo {
-    /// The response status, or `None` if the client disconnected first.
-    pub status: Option<StatusCode>,
-    /// The outcome, as in the access log.
-    pub outcome: Option<&'static str>,
-    /// The problem type, such as `key-reused`, if oncegate returned an error.
-    pub problem: Option<&'static str>,
-    /// The record ID. It is a hash, so it does not expose the key or the caller.
-    pub record_id: Option<RecordId>,
 }

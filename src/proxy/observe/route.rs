@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 
 use super::{shadow::ShadowStats, tally::Counters};
 use crate::{
-    answer::{Answer, ProblemType},
+    answer::{Answer, IdempotencyStatus, ProblemType},
     fault::Cause,
     proxy::request::is_key_like,
     telemetry::{LogLimiter, metrics::Sample, timestamp},
@@ -33,8 +33,9 @@ pub(crate) const DUPLICATE_REMEDY: &str = "if credentials change between attempt
 /// The observations of one route in one mode, apart from those that its metrics already count.
 #[derive(Debug, Default)]
 pub(crate) struct RouteObservations {
-    /// This is outside `state`, so that an ordinary unprotected request takes no lock.
+    /// These two are outside `state`, so that an ordinary request takes no lock.
     without_key: AtomicU64,
+    executed: AtomicU64,
     state: Mutex<RouteCounts>,
     /// The requests that shadow mode has evaluated, and those that it has skipped for some cause.
     pub(crate) evaluations: Counters<Result<(), Cause>>,
@@ -70,8 +71,28 @@ impl RouteObservations {
         self.state.lock().unprotected_methods.add(method.as_str());
     }
 
-    pub(crate) fn record_rejection(&self, problem_type: ProblemType) {
-        *self.state.lock().rejected.entry(problem_type).or_default() += 1;
+    /// Counts `answer` as executed or rejected, unless the report finds it in the route's metrics.
+    pub(crate) fn record_answer(&self, answer: &Answer) {
+        use IdempotencyStatus::*;
+
+        // The outcome of a refused repeat describes the first request, and not this one.
+        match answer.outcome {
+            Some(Executed) if !answer.repeat => {
+                // The execution counts the upstream's 5xx, which may also arrive after the answer.
+                if answer.problem.is_some() || !answer.is_server_error() {
+                    self.executed.fetch_add(1, Relaxed);
+                }
+            }
+            Some(Unknown) if !answer.repeat => {}
+            Some(Replayed | Released | Cancelled) | None => {}
+            Some(
+                Executed | Unknown | InProgress | Mismatch | Unrecorded | Unprotected | NotExecuted,
+            ) => {
+                if let Some(problem) = answer.problem {
+                    *self.state.lock().rejected.entry(problem).or_default() += 1;
+                }
+            }
+        }
     }
 
     /// Counts whether an execution had the fields that its route names in `reference` and `stamp`.
@@ -147,6 +168,10 @@ impl RouteObservations {
 
     pub(crate) fn without_key(&self) -> u64 {
         self.without_key.load(Relaxed)
+    }
+
+    pub(crate) fn executed(&self) -> u64 {
+        self.executed.load(Relaxed)
     }
 
     pub(crate) fn counts(&self) -> RouteCounts {

@@ -236,16 +236,12 @@ impl SeenCauses {
         }
     }
 
-    fn add_to(&self, error: ProxyError) -> ProxyError {
-        let ProxyError::Rejected(rejection) = error else {
-            return error;
-        };
-        let (Rejection::ResponseNotStored { .. }, Some(reason)) = (&rejection, self.not_stored)
-        else {
-            return rejection.into();
-        };
-
-        let cause = cause::not_stored(reason);
-        ProxyError::RejectedBecause { rejection, cause }
+    fn add_to(&self, mut error: ProxyError) -> ProxyError {
+        if let ProxyError::Rejected { rejection, cause } = &mut error
+            && let Rejection::ResponseNotStored { .. } = rejection
+        {
+            *cause = self.not_stored.map(cause::not_stored);
+        }
+        error
     }
 }

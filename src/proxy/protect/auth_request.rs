@@ -26,7 +26,7 @@ use crate::{
         request::RequestContext,
     },
     runtime::shutdown::Phase,
-    telemetry::{LogLimiter, metrics::RequestOutcome},
+    telemetry::LogLimiter,
     upstream::{Destination, RequestBody, UpstreamBody, headers},
 };
 
@@ -112,7 +112,6 @@ impl AuthResponse {
         Reply {
             response,
             status: IdempotencyStatus::NotExecuted,
-            outcome: RequestOutcome::Denied,
         }
     }
 }

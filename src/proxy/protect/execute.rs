@@ -138,6 +138,7 @@ pub(super) async fn execute(
         unsent @ (Executed::StaleLease | Executed::NotAccepted) => return Ok(unsent),
     };
 
+    access.explain_refusal(&context.inbound, reply.response.status());
     key_forwarding::warn_about_resending_proxy(operation.route, reply.response.headers());
 
     // A body of unknown length may still be arriving, so it is aborted if the client disconnects.

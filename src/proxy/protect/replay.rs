@@ -32,7 +32,7 @@ use crate::{
         },
         request::RequestContext,
     },
-    telemetry::metrics::{RequestOutcome, RouteEvent},
+    telemetry::metrics::RouteEvent,
     upstream::{Destination, WaitState},
 };
 
@@ -106,15 +106,9 @@ pub(super) async fn replay(
         operation.metrics().record(RouteEvent::ReplayedServerError);
     }
 
-    let outcome = if access.timings.waited.is_zero() {
-        RequestOutcome::Replayed
-    } else {
-        RequestOutcome::Waited
-    };
     Ok(Reply {
         response,
         status: IdempotencyStatus::Replayed,
-        outcome,
     })
 }
 
@@ -141,7 +135,10 @@ async fn authorize_when_up(
         access.timings.upstream += started.elapsed();
 
         match result {
-            Err(ProxyError::Rejected(Rejection::UpstreamUnreachable)) => wait = WaitState::Blocked,
+            Err(ProxyError::Rejected {
+                rejection: Rejection::UpstreamUnreachable,
+                ..
+            }) => wait = WaitState::Blocked,
             result => return result,
         }
     }

@@ -1,89 +1,8 @@
 //! Enums that define the values of metric labels.
-//!
-//! Conversions from the core types use exhaustive matches, so a new `Rejection` variant fails to
-//! compile until it has a label value.
 
 use http::StatusCode;
-use oncegate_core::idempotency::{Overload, Rejection};
+use oncegate_core::idempotency::Overload;
 use strum::{IntoStaticStr, VariantArray};
-
-/// How a request was handled (label `outcome`).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, IntoStaticStr, VariantArray)]
-#[strum(serialize_all = "snake_case")]
-pub enum RequestOutcome {
-    /// The request claimed its key and was sent to the upstream, regardless of the result.
-    Executed,
-    /// Served from the stored response.
-    Replayed,
-    /// Served from the stored response after waiting for the original request.
-    Waited,
-    /// The original request is still in progress (409).
-    Conflict,
-    /// The key was reused with a different request (422).
-    Mismatch,
-    /// The original request's outcome is unknown (409).
-    UnknownBlocked,
-    /// The original request executed, but its response was not stored (409).
-    NotStored,
-    /// The key was first used with a different credential or tenant header (409).
-    CallerChanged,
-    /// The operation was cancelled, by this request or an earlier one (410).
-    Cancelled,
-    /// A required key is missing (400).
-    KeyMissing,
-    /// The key, the credentials or the HTTP message is invalid (usually 400 or 401).
-    Invalid,
-    /// Forwarded unprotected, because the store was down.
-    Bypassed,
-    /// A replay that `replay.authorize` did not allow, or a `forward-auth` denial.
-    Denied,
-    /// Forwarded without idempotency protection, for example because the request had no key.
-    Passthrough,
-    /// A concurrency, rate or memory limit was reached (503).
-    RejectedOverload,
-    /// The store is unavailable (503).
-    RejectedStore,
-    /// The JWT signing keys are unavailable (503).
-    RejectedIdentity,
-    /// The request body was too large (413) or arrived too slowly (408).
-    RejectedLimit,
-    /// The upstream was unreachable, so the request was not executed (502).
-    Unreachable,
-    /// The instance is shutting down (503).
-    Draining,
-    /// The client disconnected before the response. A protected request that was already sent
-    /// upstream keeps running.
-    Abandoned,
-}
-
-impl RequestOutcome {
-    /// Returns the outcome for a rejected request.
-    pub fn from_rejection(rejection: &Rejection) -> Self {
-        match rejection {
-            Rejection::KeyMissing => Self::KeyMissing,
-            Rejection::KeyInvalid(_)
-            | Rejection::CallerUnknown
-            | Rejection::SplitCookie
-            | Rejection::CallerUnverified(_)
-            | Rejection::CancelUnsupported(_)
-            | Rejection::RequestInvalid(_) => Self::Invalid,
-            Rejection::Cancelled => Self::Cancelled,
-            Rejection::IdentityUnavailable(_) => Self::RejectedIdentity,
-            Rejection::CallerChanged => Self::CallerChanged,
-            Rejection::RequestTimeout | Rejection::RequestTooLarge { .. } => Self::RejectedLimit,
-            Rejection::KeyReused => Self::Mismatch,
-            Rejection::InProgress { .. } => Self::Conflict,
-            Rejection::OutcomeUnknown { .. } => Self::UnknownBlocked,
-            Rejection::ResponseNotStored { .. } => Self::NotStored,
-            Rejection::StoreUnavailable
-            | Rejection::TooManyConflicts
-            | Rejection::RecordDisappeared => Self::RejectedStore,
-            Rejection::Overloaded(_) => Self::RejectedOverload,
-            Rejection::UpstreamUnreachable => Self::Unreachable,
-            Rejection::Draining => Self::Draining,
-        }
-    }
-}
 
 /// How an unknown outcome was resolved (label `by`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, IntoStaticStr, VariantArray)]
@@ -269,7 +188,6 @@ mod tests {
 
     #[test]
     fn label_values_are_unique() {
-        assert_unique::<RequestOutcome>();
         assert_unique::<UnknownReasonKind>();
         assert_unique::<ResolvedBy>();
         assert_unique::<CodeClass>();

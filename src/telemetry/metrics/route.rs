@@ -11,17 +11,24 @@ use prometheus_client::{
 use strum::{EnumMessage, IntoStaticStr, VariantArray};
 
 use super::{
-    label_values::{CodeClass, ProbeVerdict, RequestOutcome, ResolvedBy},
+    label_values::{CodeClass, ProbeVerdict, ResolvedBy},
     series::{
         Labels, PerLabel, labels, overhead_histogram, register, register_histogram,
         request_histogram, series,
     },
 };
+use crate::answer::{Answer, IdempotencyStatus, ProblemType};
 
 /// The events whose counters have only a `route` label. The doc comment of a variant is its
 /// counter's help text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, EnumMessage, IntoStaticStr, VariantArray)]
 pub enum RouteEvent {
+    /// Requests that were forwarded unprotected because the store was down
+    #[strum(serialize = "oncegate_bypassed_requests")]
+    Bypassed,
+    /// Retries that were refused because an earlier attempt's outcome is unknown
+    #[strum(serialize = "oncegate_blocked_retries")]
+    BlockedRetry,
     /// Requests that executed again with the same key and fingerprint, under another credential
     #[strum(serialize = "oncegate_suspected_duplicates")]
     SuspectedDuplicate,
@@ -61,6 +68,7 @@ pub enum RouteEvent {
 #[derive(Debug)]
 pub(super) struct RouteFamilies {
     requests: Family<Labels, Counter>,
+    problems: Family<Labels, Counter>,
     events: PerLabel<RouteEvent, Family<Labels, Counter>>,
     durations: Family<Labels, Histogram>,
     overheads: Family<Labels, Histogram>,
@@ -79,6 +87,11 @@ impl RouteFamilies {
                 registry,
                 "oncegate_requests",
                 "Requests, by route, mode and outcome",
+            ),
+            problems: register(
+                registry,
+                "oncegate_problems",
+                "Error responses from oncegate itself, by problem type",
             ),
             events: PerLabel::from_variants(|event: RouteEvent| {
                 // A line break in a help text would make Prometheus reject the whole scrape.
@@ -160,41 +173,23 @@ impl LazyHistogram {
     }
 }
 
-/// The answers that [`RouteTotals`] counts. The first three are values of `Idempotency-Status`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, IntoStaticStr, VariantArray)]
-pub(crate) enum AnswerKind {
-    Executed,
-    Replayed,
-    Released,
-    /// An error of oncegate's that no other total includes.
-    Rejected,
-}
-
-/// A summary of one route's counters since startup, for the report.
+/// The series of one value of the label `outcome`.
 #[derive(Debug)]
-pub(crate) struct RouteTotals {
-    pub(crate) executed: u64,
-    /// Executions whose 5xx is stored, which `executed` does not include.
-    pub(crate) server_errors: u64,
-    pub(crate) replayed: u64,
-    pub(crate) released: u64,
-    /// Executions with an unknown outcome.
-    pub(crate) unknown: u64,
-    /// Requests that got a 410 because they, or an earlier request, cancelled their operation.
-    pub(crate) cancelled: u64,
+struct OutcomeSeries {
+    requests: Counter,
+    duration: LazyHistogram,
+    overhead: LazyHistogram,
 }
 
 /// The metrics of one route in one mode, preserved across configuration reloads.
 ///
-/// Only `requests` has a `mode` label. The other series are shared with the route's other modes.
+/// Only the request counter has a `mode` label. The route's modes share all other series.
 #[derive(Debug)]
 pub struct RouteMetrics {
-    requests: PerLabel<RequestOutcome, Counter>,
+    answered: PerLabel<IdempotencyStatus, OutcomeSeries>,
+    abandoned: OutcomeSeries,
+    problems: PerLabel<ProblemType, Counter>,
     events: PerLabel<RouteEvent, Counter>,
-    /// These are for the admin API, and are not exported to Prometheus.
-    pub(crate) answers: PerLabel<AnswerKind, Counter>,
-    pub(crate) durations: PerLabel<RequestOutcome, LazyHistogram>,
-    overheads: PerLabel<RequestOutcome, LazyHistogram>,
     pub(crate) upstream: PerLabel<CodeClass, LazyHistogram>,
     pub(crate) executing: Gauge,
     pub(crate) waiting: Gauge,
@@ -207,22 +202,20 @@ impl RouteMetrics {
     /// Creates all counters and gauges at zero. Histograms are created on their first observation.
     pub(super) fn new(families: &RouteFamilies, route_name: &str, mode: &str) -> Self {
         let route = ("route", route_name);
+        let outcome_series = |outcome| {
+            let outcome = ("outcome", outcome);
+            OutcomeSeries {
+                requests: series(&families.requests, &[route, ("mode", mode), outcome]),
+                duration: LazyHistogram::new(&families.durations, &[route, outcome]),
+                overhead: LazyHistogram::new(&families.overheads, &[route, outcome]),
+            }
+        };
 
         Self {
-            requests: PerLabel::new(|outcome| {
-                series(
-                    &families.requests,
-                    &[route, ("mode", mode), ("outcome", outcome)],
-                )
-            }),
+            answered: PerLabel::new(outcome_series),
+            abandoned: outcome_series(Answer::ABANDONED),
+            problems: PerLabel::new(|name| series(&families.problems, &[route, ("problem", name)])),
             events: PerLabel::from_variants(|event| series(families.events.get(event), &[route])),
-            answers: PerLabel::from_variants(|_| Counter::default()),
-            durations: PerLabel::new(|outcome| {
-                LazyHistogram::new(&families.durations, &[route, ("outcome", outcome)])
-            }),
-            overheads: PerLabel::new(|outcome| {
-                LazyHistogram::new(&families.overheads, &[route, ("outcome", outcome)])
-            }),
             upstream: PerLabel::new(|class| {
                 LazyHistogram::new(&families.upstream, &[route, ("code_class", class)])
             }),
@@ -238,24 +231,34 @@ impl RouteMetrics {
         }
     }
 
-    pub(crate) fn totals(&self) -> RouteTotals {
-        let count = |kind| self.answers.get(kind).get();
-        let reasons = UnknownReasonKind::VARIANTS.iter();
-
-        RouteTotals {
-            executed: count(AnswerKind::Executed),
-            server_errors: self.count(RouteEvent::StoredServerError),
-            replayed: count(AnswerKind::Replayed),
-            released: count(AnswerKind::Released),
-            unknown: reasons.map(|reason| self.unknown.get(*reason).get()).sum(),
-            cancelled: self.requests.get(RequestOutcome::Cancelled).get(),
+    fn series_of(&self, answer: &Answer) -> &OutcomeSeries {
+        match answer.outcome {
+            Some(outcome) => self.answered.get(outcome),
+            None => &self.abandoned,
         }
     }
 
-    /// Counts a request once its outcome is decided. `overhead` is the latency added by oncegate.
-    pub fn record_outcome(&self, outcome: RequestOutcome, overhead: Duration) {
-        self.requests.get(outcome).inc();
-        self.overheads.get(outcome).observe(overhead);
+    /// Counts a request once it has its answer. `overhead` is the latency added by oncegate.
+    pub(crate) fn record_answer(&self, answer: &Answer, overhead: Duration) {
+        let series = self.series_of(answer);
+        series.requests.inc();
+        series.overhead.observe(overhead);
+
+        if let Some(problem) = answer.problem {
+            self.problems.inc(problem);
+            if answer.repeat && problem == ProblemType::OutcomeUnknown {
+                self.record(RouteEvent::BlockedRetry);
+            }
+        }
+    }
+
+    pub(crate) fn record_duration(&self, answer: &Answer, total: Duration) {
+        self.series_of(answer).duration.observe(total);
+    }
+
+    /// Returns how many requests have had `outcome` since startup, in this mode.
+    pub(crate) fn requests(&self, outcome: IdempotencyStatus) -> u64 {
+        self.answered.get(outcome).requests.get()
     }
 
     /// Counts an event.

@@ -96,6 +96,10 @@ impl<L: VariantArray + Copy + PartialEq + Into<&'static str>> PerLabel<L, Counte
     pub(crate) fn inc(&self, label: impl Into<L>) {
         self.get(label.into()).inc();
     }
+
+    pub(crate) fn total(&self) -> u64 {
+        self.0.iter().map(Counter::get).sum()
+    }
 }
 
 /// Increments a gauge on creation and decrements it on drop.

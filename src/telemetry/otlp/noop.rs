@@ -6,12 +6,16 @@
 use std::time::Duration;
 
 use http::{HeaderMap, Method, StatusCode};
+use oncegate_core::idempotency::RecordId;
 use tokio::time::Instant;
 
-use super::{Collector, RequestInfo, ResponseInfo, Settings, endpoint_variable};
-use crate::telemetry::{
-    metrics::Sample,
-    trace_context::{TraceContext, TraceId},
+use super::{Collector, RequestInfo, Settings, endpoint_variable};
+use crate::{
+    answer::Answer,
+    telemetry::{
+        metrics::Sample,
+        trace_context::{TraceContext, TraceId},
+    },
 };
 
 /// A tracer that creates no spans.
@@ -73,7 +77,7 @@ impl RequestSpan {
 
     pub fn link_to(&mut self, _origin: &TraceContext) {}
 
-    pub fn end(&mut self, _response_info: impl FnOnce() -> ResponseInfo) {}
+    pub(crate) fn end(&mut self, _answer: &Answer, _record_id: Option<RecordId>) {}
 }
 
 impl SpanParent {

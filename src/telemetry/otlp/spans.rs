@@ -14,7 +14,7 @@
 use std::time::SystemTime;
 
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Version};
-use oncegate_core::idempotency::message::request::filter_headers;
+use oncegate_core::idempotency::{RecordId, message::request::filter_headers};
 use opentelemetry::{
     Context, KeyValue, SpanId, TraceFlags, TraceId as OtelTraceId,
     trace::{
@@ -24,8 +24,11 @@ use opentelemetry::{
 use opentelemetry_sdk::trace::{SdkTracer, Span};
 use tokio::time::Instant;
 
-use super::{RequestInfo, ResponseInfo};
-use crate::telemetry::trace_context::{TRACEPARENT, TraceContext, TraceId};
+use super::RequestInfo;
+use crate::{
+    answer::Answer,
+    telemetry::trace_context::{TRACEPARENT, TraceContext, TraceId},
+};
 
 const TRACESTATE: HeaderName = HeaderName::from_static("tracestate");
 
@@ -121,8 +124,7 @@ impl RequestSpan {
     }
 
     /// Ends the span after the response has been sent or the client has disconnected.
-    /// `response_info` is called only if the span is being recorded.
-    pub fn end(&mut self, response_info: impl FnOnce() -> ResponseInfo) {
+    pub(crate) fn end(&mut self, answer: &Answer, record_id: Option<RecordId>) {
         let Some(mut inner) = self.0.take() else {
             return;
         };
@@ -130,18 +132,15 @@ impl RequestSpan {
             return;
         }
 
-        let response = response_info();
         let span = &mut inner.span;
-        if let Some(status) = response.status {
+        if let Some(status) = answer.status {
             set_status(span, status, status.is_server_error());
         }
-        if let Some(outcome) = response.outcome {
-            span.set_attribute(KeyValue::new("oncegate.outcome", outcome));
-        }
-        if let Some(problem) = response.problem {
+        span.set_attribute(KeyValue::new("oncegate.outcome", answer.logged_outcome()));
+        if let Some(problem) = answer.logged_problem() {
             span.set_attribute(KeyValue::new("oncegate.problem", problem));
         }
-        if let Some(record_id) = response.record_id {
+        if let Some(record_id) = record_id {
             span.set_attribute(KeyValue::new("oncegate.record_id", record_id.to_string()));
         }
 

@@ -49,6 +49,19 @@ impl Scrape {
             .unwrap_or_else(|| panic!("no metric {name}"))
     }
 
+    /// Returns the non-zero sums of a metric for each value of `label`.
+    pub fn sum_by(&self, name: &str, label: &str) -> BTreeMap<String, f64> {
+        let mut sums = BTreeMap::new();
+        for (series, &count) in &self.0 {
+            if series.split('{').next() == Some(name) && count > 0.0 {
+                let (_, rest) = series.split_once(&format!("{label}=\"")).unwrap();
+                let (value, _) = rest.split_once('"').unwrap();
+                *sums.entry(value.to_owned()).or_default() += count;
+            }
+        }
+        sums
+    }
+
     /// Returns the non-zero request counts of `route` by outcome.
     pub fn requests(&self, route: &str) -> BTreeMap<String, f64> {
         let prefix =

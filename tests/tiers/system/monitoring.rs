@@ -1,4 +1,5 @@
 //! Metrics, alert rules and the Grafana dashboard.
 
 mod metrics;
+mod outcomes;
 mod prometheus;

@@ -504,9 +504,9 @@ impl<'a> RecordIo<'a> {
 
         // An unknown outcome without a time is that of an unreadable record.
         if let Rejection::StoreUnavailable | Rejection::OutcomeUnknown { since: None } = rejection
-            && let Some(cause) = self.store_cause
+            && let cause @ Some(_) = self.store_cause
         {
-            return ProxyError::RejectedBecause { rejection, cause };
+            return ProxyError::Rejected { rejection, cause };
         }
         let Rejection::OutcomeUnknown { .. } = rejection else {
             return rejection.into();

@@ -196,9 +196,9 @@ impl Execution {
                     NotSent::Overloaded => Err(Overload::UpstreamConnections.into()),
                     NotSent::Draining => Err(Rejection::Draining.into()),
                     NotSent::Unreachable(_) if may_start_over => Ok(Executed::NotAccepted),
-                    NotSent::Unreachable(cause) => Err(ProxyError::RejectedBecause {
+                    NotSent::Unreachable(cause) => Err(ProxyError::Rejected {
                         rejection: Rejection::UpstreamUnreachable,
-                        cause,
+                        cause: Some(cause),
                     }),
                 };
             }
@@ -212,12 +212,7 @@ impl Execution {
             }
         };
 
-        let reply = Reply {
-            response,
-            status,
-            outcome: metrics::RequestOutcome::Executed,
-        };
-        Ok(Executed::Reply(Box::new(reply)))
+        Ok(Executed::Reply(Box::new(Reply { response, status })))
     }
 
     fn report_truncated_body(&self, status: StatusCode, error: &str) {

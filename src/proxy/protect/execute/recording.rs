@@ -36,7 +36,6 @@ use crate::{
         reply::Reply,
     },
     runtime::shutdown::Phase,
-    telemetry::metrics,
     upstream::UpstreamBody,
 };
 
@@ -177,6 +176,5 @@ fn streaming_reply(
     Reply {
         response: Response::from_parts(head, body),
         status: IdempotencyStatus::Executed,
-        outcome: metrics::RequestOutcome::Executed,
     }
 }

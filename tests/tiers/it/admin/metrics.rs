@@ -45,11 +45,10 @@ fn each_request_is_counted_once_by_outcome() {
             ("executed", 1),
             ("replayed", 3),
             ("mismatch", 1),
-            ("key_missing", 1),
-            ("invalid", 1),
+            ("not-executed", 2),
         ],
     );
-    after.expect("_defaults", &[("passthrough", 1)]);
+    after.expect("_defaults", &[("unprotected", 1)]);
     assert_eq!(
         after.get("oncegate_overhead_seconds_count{route=\"pay\",outcome=\"replayed\"}"),
         3.0
@@ -103,7 +102,8 @@ fn blocked_and_waiting_duplicates_are_counted_separately() {
         .send(&Req::pay("lost"))
         .assert_problem(409, "outcome-unknown", "unknown");
     let scrape = Scrape::fetch(&proxy);
-    scrape.expect("pay", &[("executed", 1), ("unknown_blocked", 1)]);
+    scrape.expect("pay", &[("unknown", 2)]);
+    assert_eq!(scrape.sum("oncegate_blocked_retries_total"), 1.0);
     assert_eq!(
         scrape.get("oncegate_unknown_outcomes_total{route=\"pay\",reason=\"response_lost\"}"),
         1.0
@@ -139,10 +139,7 @@ fn blocked_and_waiting_duplicates_are_counted_separately() {
     first.join().unwrap().assert_executed(201);
     waiting.join().unwrap().assert_replayed(201);
     let scrape = Scrape::fetch(&proxy);
-    scrape.expect(
-        "pay",
-        &[("executed", 2), ("unknown_blocked", 1), ("waited", 1)],
-    );
+    scrape.expect("pay", &[("unknown", 2), ("executed", 1), ("replayed", 1)]);
     assert_eq!(scrape.get("oncegate_waiters{route=\"pay\"}"), 0.0);
 }
 
@@ -161,7 +158,7 @@ fn unreachable_upstream_is_counted_as_connect_failure() {
     assert_eq!(proxy.send(&Req::get("/")).status, 502);
 
     let scrape = Scrape::fetch(&proxy);
-    scrape.expect("_defaults", &[("unreachable", 1), ("passthrough", 1)]);
+    scrape.expect("_defaults", &[("not-executed", 1), ("unprotected", 1)]);
     assert_eq!(
         scrape.get("oncegate_upstream_failures_total{upstream=\"default\",phase=\"connect\"}"),
         2.0
@@ -312,7 +309,7 @@ fn shadow_requests_are_counted_by_verdict() {
     let scrape = Scrape::fetch(&proxy);
     assert_eq!(
         scrape
-            .get("oncegate_requests_total{route=\"pay\",mode=\"shadow\",outcome=\"passthrough\"}"),
+            .get("oncegate_requests_total{route=\"pay\",mode=\"shadow\",outcome=\"unprotected\"}"),
         2.0
     );
 }

@@ -65,7 +65,7 @@ fn store_outage_is_reported() {
     let is_down = || Scrape::fetch(&proxy).get("oncegate_store_up{backend=\"redis\"}") == 0.0;
     proxy.wait_until("the store is reported as down", is_down);
     let scrape = Scrape::fetch(&proxy);
-    scrape.expect("pay", &[("executed", 1), ("rejected_store", 1)]);
+    scrape.expect("pay", &[("executed", 1), ("not-executed", 1)]);
     let failed = |op: &str, kind: &str| {
         scrape.get(&format!(
             "oncegate_store_errors_total{{op=\"{op}\",kind=\"{kind}\",backend=\"redis\"}}"

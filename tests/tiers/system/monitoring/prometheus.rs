@@ -284,7 +284,7 @@ fn dashboard_and_alert_queries_match_real_series() {
     prometheus.wait_for("count(oncegate_build_info) == 2");
     // Rates need counters that increase between two scrapes.
     send_mixed_traffic(&proxy, &upstream, 1);
-    prometheus.wait_for("oncegate_requests_total{route=\"pay\",outcome=\"unknown_blocked\"} >= 2");
+    prometheus.wait_for("oncegate_blocked_retries_total{route=\"pay\"} >= 2");
     prometheus.wait_for("count_over_time(oncegate_build_info[1m]) >= 3");
     // A scrape that times out hides its series until the next one.
     for query in all {

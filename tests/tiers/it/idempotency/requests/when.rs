@@ -149,7 +149,7 @@ fn routes_with_conditions_are_tried_first_among_equal_paths() {
             .try_into()
             .unwrap();
         wait_for_requests(&proxy, route, "executed", count);
-        wait_for_requests(&proxy, route, "passthrough", count);
+        wait_for_requests(&proxy, route, "unprotected", count);
     }
     assert_eq!(upstream.executions_total(), 2 * cases.len());
 }
@@ -175,7 +175,7 @@ fn unreadable_request_without_a_key_is_forwarded_unchanged() {
         proxy.send(&request).assert_unmarked(201);
         assert!(upstream.last_request().body.bytes == request.body);
     }
-    wait_for_requests(&proxy, "pay", "passthrough", 7);
+    wait_for_requests(&proxy, "pay", "unprotected", 7);
 }
 
 #[test]

@@ -634,7 +634,7 @@ fn operators_see_cancellations_and_no_execution() {
     expect_unsupported(&proxy.send(&cancel(Req::pay("k2"))), "is not identified");
 
     let scrape = Scrape::fetch(&proxy);
-    scrape.expect("_defaults", &[("cancelled", 2), ("invalid", 1)]);
+    scrape.expect("_defaults", &[("cancelled", 2), ("not-executed", 1)]);
     assert_eq!(scrape.sum("oncegate_probe_checks_total"), 0.0);
     assert_eq!(upstream.connections(), 0);
 
