@@ -42,10 +42,6 @@ impl Answer {
     pub(crate) fn logged_problem(&self) -> Option<&'static str> {
         self.problem.map(Into::into)
     }
-
-    pub(crate) fn logged_cause(&self) -> Option<&'static str> {
-        self.cause.map(|cause| cause.phrase)
-    }
 }
 
 /// The value of the `Idempotency-Status` response header.

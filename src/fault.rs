@@ -1,5 +1,7 @@
 //! Why a request has failed. No decision about a request reads this.
 
+use std::borrow::Cow;
+
 use http::StatusCode;
 
 use crate::runtime::descriptors;
@@ -62,16 +64,28 @@ impl Fault {
     pub(crate) const fn because(self, phrase: &'static str) -> Cause {
         Cause {
             fault: Some(self),
+            lookup: None,
             phrase,
         }
     }
+}
+
+/// A request with which oncegate asks the API about a caller.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
+pub(crate) enum LookupKind {
+    #[strum(to_string = "the forward-auth request")]
+    ForwardAuth,
+    #[strum(to_string = "the `replay.authorize` request")]
+    ReplayAuthorize,
 }
 
 /// Why a request has failed, or is unprotected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Cause {
     pub(crate) fault: Option<Fault>,
-    /// The `cause` field of the access log. It is a constant, so it cannot quote a request.
+    /// The subject of `phrase`, which the log and the report name differently.
+    pub(crate) lookup: Option<LookupKind>,
+    /// This is a constant, so it cannot quote a request.
     pub(crate) phrase: &'static str,
 }
 
@@ -83,7 +97,22 @@ impl Cause {
     pub(crate) const fn no_fault(phrase: &'static str) -> Self {
         Self {
             fault: None,
+            lookup: None,
             phrase,
+        }
+    }
+
+    #[must_use]
+    pub(crate) const fn about(mut self, lookup: LookupKind) -> Self {
+        self.lookup = Some(lookup);
+        self
+    }
+
+    /// Returns the `cause` field of the access log.
+    pub(crate) fn text(self) -> Cow<'static, str> {
+        match self.lookup {
+            Some(lookup) => format!("{lookup} {}", self.phrase).into(),
+            None => self.phrase.into(),
         }
     }
 

@@ -338,7 +338,7 @@ impl AccessLog {
             status = answer.status.map(|status| status.as_u16()),
             outcome = answer.logged_outcome(),
             problem = answer.logged_problem(),
-            cause = answer.logged_cause(),
+            cause = answer.cause.map(Cause::text).as_deref(),
             cancellation = self.is_cancellation.then_some(true),
             age_seconds = self.age.map(seconds),
             record_id = self.record_id.map(tracing::field::display),

@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{
     answer::{IdempotencyStatus, ProblemType},
-    fault::{Cause, Fault},
+    fault::{Cause, Fault, LookupKind},
 };
 
 /// Why a routed request gets a problem document instead of an upstream or stored response.
@@ -181,7 +181,8 @@ impl ProxyError {
             )
             .with_cause(
                 fault
-                    .because("the `replay.authorize` request failed")
+                    .because("failed")
+                    .about(LookupKind::ReplayAuthorize)
                     .unless_out_of_descriptors(),
             ),
             Self::AuthorizationTimedOut => Problem::new(
@@ -190,7 +191,11 @@ impl ProxyError {
                  required to replay it timed out. This request was not executed; retry with the \
                  same key.",
             )
-            .with_cause(Fault::ApiSlow.because("the `replay.authorize` request timed out")),
+            .with_cause(
+                Fault::ApiSlow
+                    .because("timed out")
+                    .about(LookupKind::ReplayAuthorize),
+            ),
         }
     }
 }

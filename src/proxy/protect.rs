@@ -45,7 +45,7 @@ use super::{
 };
 use crate::{
     answer::IdempotencyStatus,
-    fault::Cause,
+    fault::{Cause, LookupKind},
     store::StoreError,
     telemetry::metrics::RouteEvent,
     upstream::{TrialResult, WaitState, headers::RequestKind},
@@ -72,7 +72,7 @@ pub(super) async fn protect(
         match identify(context, route, &wait.destination(upstream), access).await {
             Ok(Identified::Caller(caller)) => break caller,
             Ok(Identified::Denied(response)) => {
-                access.cause = Some(Cause::no_fault("the API denied the `forward-auth` request"));
+                access.cause = Some(Cause::no_fault("was denied").about(LookupKind::ForwardAuth));
                 return Ok(Box::pin(deny(context, *response, upload)).await);
             }
             Ok(Identified::LoggedOut(logged_out)) => return Err(logged_out.into()),

@@ -46,7 +46,7 @@ use super::{
     request::{self, InboundHead, RequestContext, key_forwarding},
 };
 use crate::{
-    fault::Fault,
+    fault::{Fault, LookupKind},
     upstream::{Destination, LastAddress},
 };
 
@@ -192,7 +192,9 @@ async fn start_observer(
 
     let identifying = PendingIdentity::from_head(context, &route, key);
     let Ok(identity) = timeout(MAX_LOOKUP_DELAY, identifying).await else {
-        let cause = Fault::ApiSlow.because("the forward-auth lookup took more than a second");
+        let cause = Fault::ApiSlow
+            .because("took more than a second")
+            .about(LookupKind::ForwardAuth);
         observations.record_not_observed(&route, cause);
         return upload.boxed_unsync();
     };

@@ -23,7 +23,6 @@ use super::{
 };
 use crate::{
     answer::{Answer, IdempotencyStatus, ProblemType},
-    fault::Cause,
     proxy::{
         observe::{
             shadow::{Duplicate, ShadowStats},
@@ -173,7 +172,9 @@ impl Traffic<'_> {
         // Answers with equal access lines are one group.
         let mut merged: BTreeMap<Answer, Tally> = BTreeMap::new();
         for &(mut answer, tally) in &self.answers {
-            answer.cause = answer.logged_cause().map(Cause::no_fault);
+            if let Some(cause) = &mut answer.cause {
+                cause.fault = None;
+            }
             answer.has_no_caller = false;
             answer.is_protected = false;
             *merged.entry(answer).or_default() += tally;
@@ -183,7 +184,7 @@ impl Traffic<'_> {
             status: answer.status.map(u16::from),
             outcome: answer.logged_outcome().to_owned(),
             problem: answer.logged_problem().map(str::to_owned),
-            cause: answer.logged_cause().map(str::to_owned),
+            cause: answer.cause.map(|cause| cause.text().into_owned()),
             client_closed: answer.client_closed,
             repeat: answer.repeat,
             count: tally.count(),

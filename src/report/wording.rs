@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     answer::{Answer, IdempotencyStatus::NotExecuted},
-    fault::{Cause, Fault},
+    fault::{Cause, Fault, LookupKind},
     plural::pluralize,
     proxy::{
         cause::USED_UP_BY_LOOKUP,
@@ -472,10 +472,10 @@ impl FailedCheck {
 impl Traffic<'_> {
     /// Names the lookup that `cause` is about, such as `GET /me`. Its query may contain a secret.
     fn lookup_text(&self, cause: Option<Cause>) -> String {
-        let is_for_replay = cause.is_some_and(|cause| cause.phrase.contains("`replay.authorize`"));
-        let request = match &self.policy.scope.forward_auth {
-            Some(forward_auth) if !is_for_replay => Some(&forward_auth.request),
-            Some(_) | None => self.policy.replay.authorize.as_ref(),
+        let forward_auth = self.policy.scope.forward_auth.as_ref();
+        let request = match cause.and_then(|cause| cause.lookup) {
+            Some(LookupKind::ForwardAuth) | None => forward_auth.map(|lookup| &lookup.request),
+            Some(LookupKind::ReplayAuthorize) => self.policy.replay.authorize.as_ref(),
         };
 
         match request {
@@ -486,15 +486,10 @@ impl Traffic<'_> {
 
     /// Returns the access log's phrase, with the configured lookup in place of its setting.
     pub(super) fn cause_text(&self, cause: Cause) -> String {
-        let lookup = self.lookup_text(Some(cause));
-        let response = format!("the response to {lookup}");
-
-        cause
-            .phrase
-            .replace("the forward-auth request", &lookup)
-            .replace("the forward-auth lookup", &lookup)
-            .replace("the forward-auth response", &response)
-            .replace("the `replay.authorize` request", &lookup)
+        match cause.lookup {
+            Some(_) => format!("{} {}", self.lookup_text(Some(cause)), cause.phrase),
+            None => cause.phrase.to_owned(),
+        }
     }
 }
 

@@ -160,7 +160,7 @@ impl RouteObservations {
         self.state.lock().shadow.not_observed += 1;
         self.evaluations.add(Err(cause), timestamp::now());
 
-        let reason = cause.phrase;
+        let reason = &*cause.text();
         tracing::info!(
             target: LOG_TARGET, route = %route.name, verdict = NOT_OBSERVED, reason, "shadow"
         );

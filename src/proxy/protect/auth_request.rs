@@ -17,7 +17,7 @@ use url::Url;
 use crate::{
     BoxError,
     answer::IdempotencyStatus,
-    fault::Fault,
+    fault::Cause,
     proxy::{
         body::{self, Reservation, ResponseBuffer},
         error::LoggedOut,
@@ -80,20 +80,20 @@ impl AuthResponse {
         self,
         route: &RouteName,
         endpoint: &AuthorizeRequest,
-        cause: &'static str,
+        cause: Cause,
     ) -> LoggedOut {
         static WARNINGS: LogLimiter<60> = LogLimiter::new();
 
         if WARNINGS.allow() {
             tracing::warn!(
-                %route, %endpoint, status = self.head.status.as_u16(), cause,
+                %route, %endpoint, status = self.head.status.as_u16(), cause = &*cause.text(),
                 "treating a caller as logged out; if users who are logged in get 401 \
                  caller-unknown, check what the endpoint answers (logged once per minute)"
             );
         }
 
         LoggedOut {
-            cause: Fault::CallerUnknown.because(cause),
+            cause,
             cors_headers: cors::response_headers(&self.head.headers),
         }
     }

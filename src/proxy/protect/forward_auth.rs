@@ -22,6 +22,7 @@ use tokio::time::timeout;
 use super::auth_request::{self, AuthError, AuthResponse};
 use crate::{
     BoxError,
+    fault::{Fault, LookupKind},
     proxy::{
         body,
         error::LoggedOut,
@@ -125,6 +126,9 @@ pub(super) async fn look_up(
                 let failure = IdentityFailure::NoId(response.head.status);
                 return Err(unavailable(failure, error));
             };
+            let cause = Fault::CallerUnknown
+                .because(cause)
+                .about(LookupKind::ForwardAuth);
             let logged_out = response.into_logged_out(&route.name, &settings.request, cause);
             return Ok(Lookup::LoggedOut(logged_out));
         }
@@ -310,7 +314,7 @@ fn logged_out_cause(
     settings: &ForwardAuth,
 ) -> Option<&'static str> {
     if auth_request::is_login_redirect(head, &settings.request) {
-        return Some("the forward-auth request was redirected");
+        return Some("was redirected");
     }
 
     let FieldSource::Json(pointer) = &settings.identity else {
@@ -322,7 +326,7 @@ fn logged_out_cause(
         body,
     };
     let has_no_user = head.status.is_success() && pointer.is_blank_in(&message);
-    has_no_user.then_some("the forward-auth response is empty or null")
+    has_no_user.then_some("got an empty or null response")
 }
 
 fn read_identity(

@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     answer::IdempotencyStatus,
-    fault::{Cause, Fault},
+    fault::{Cause, Fault, LookupKind},
     proxy::{
         access_log::{AccessLog, CallLog},
         error::ProxyError,
@@ -59,9 +59,8 @@ pub(super) async fn replay(
         match Box::pin(authorize_when_up(context, route, endpoint, wait, access)).await? {
             Authorization::Granted => {}
             Authorization::Denied(denial) => {
-                access.cause = Some(Cause::no_fault(
-                    "the API denied the `replay.authorize` request",
-                ));
+                access.cause =
+                    Some(Cause::no_fault("was denied").about(LookupKind::ReplayAuthorize));
                 return Ok(denial);
             }
         }
@@ -173,7 +172,9 @@ async fn authorize(
     } else if is_denial(status) {
         Ok(Authorization::Denied(response.into_denial(context)))
     } else if auth_request::is_login_redirect(&response.head, endpoint) {
-        let cause = "the `replay.authorize` request was redirected";
+        let cause = Fault::CallerUnknown
+            .because("was redirected")
+            .about(LookupKind::ReplayAuthorize);
         let logged_out = response.into_logged_out(&route.name, endpoint, cause);
         Err(logged_out.into())
     } else {

@@ -11,14 +11,15 @@ use oncegate_core::{
 
 use super::detail;
 use crate::{
-    fault::{Cause, Fault},
+    fault::{Cause, Fault, LookupKind},
     proxy::request::{RequestContext, is_unread_key_header},
 };
 
 pub(crate) const RESPONSE_TIMEOUT: Cause =
     Fault::ApiSlow.because("no response within `response_timeout`");
 pub(crate) const USED_UP_BY_LOOKUP: Cause =
-    Cause::no_fault("the forward-auth lookup may have used up a rate limit, a token or a session");
+    Cause::no_fault("may have used up a rate limit, a token or a session")
+        .about(LookupKind::ForwardAuth);
 pub(crate) const UPLOAD_STALLED: Cause =
     Fault::UploadStalled.because("the client's upload stalled");
 pub(crate) const NO_CALLER: Cause =
@@ -160,7 +161,8 @@ fn key_invalid(error: KeyError) -> &'static str {
 pub(crate) fn identity_unavailable(failure: IdentityFailure) -> Cause {
     let no_response = |fault: Fault| {
         fault
-            .because("the forward-auth request got no response, or only a part")
+            .because("got no response, or only a part")
+            .about(LookupKind::ForwardAuth)
             .unless_out_of_descriptors()
     };
 
@@ -169,12 +171,14 @@ pub(crate) fn identity_unavailable(failure: IdentityFailure) -> Cause {
         IdentityFailure::Unreachable => no_response(Fault::ApiUnreachable),
         IdentityFailure::TimedOut => no_response(Fault::ApiSlow),
         IdentityFailure::NoResponse => no_response(Fault::LookupUnanswered),
-        IdentityFailure::NoId(status) => Fault::of_lookup(status).because(match status.as_u16() {
-            ..300 => "the forward-auth response has no ID at `forward_auth.identity`",
-            300..400 => "the forward-auth request got an unexpected redirect",
-            400..500 => "the forward-auth request got an unexpected 4xx",
-            500.. => "the forward-auth request got a 5xx",
-        }),
+        IdentityFailure::NoId(status) => Fault::of_lookup(status)
+            .because(match status.as_u16() {
+                ..300 => "returned no ID at `forward_auth.identity`",
+                300..400 => "got an unexpected redirect",
+                400..500 => "got an unexpected 4xx",
+                500.. => "got a 5xx",
+            })
+            .about(LookupKind::ForwardAuth),
     }
 }
 

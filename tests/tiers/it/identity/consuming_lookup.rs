@@ -7,7 +7,7 @@ use crate::support::{
     upstream::{Script, Upstream},
 };
 
-const CAUSE: &str = "the forward-auth lookup may have used up a rate limit, a token or a session";
+const CAUSE: &str = "the forward-auth request may have used up a rate limit, a token or a session";
 const MODES: [&str; 2] = ["enforce", "shadow"];
 
 /// Starts an API that answers `/STATUS` with that status. Its lookup refuses the token `expired`,

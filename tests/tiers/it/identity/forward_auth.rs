@@ -204,7 +204,7 @@ fn refusals_and_failures_do_not_claim_the_key() {
 #[test]
 fn logged_out_user_gets_401_with_the_cors_headers_of_the_lookup() {
     const REDIRECTED: &str = "the forward-auth request was redirected";
-    const BLANK: &str = "the forward-auth response is empty or null";
+    const BLANK: &str = "the forward-auth request got an empty or null response";
     const CORS: [(&str, &str); 3] = [
         ("access-control-allow-origin", "https://shop.test"),
         ("access-control-allow-credentials", "true"),
