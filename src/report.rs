@@ -79,7 +79,7 @@ pub(crate) fn samples(proxy: &Proxy) -> Vec<Sample> {
         let is_failing = f64::from(traffic.is_failing());
         let gauge = Sample::gauge("oncegate_requests_failing", help, is_failing);
 
-        let help = "Requests whose 5xx counts towards oncegate_requests_failing";
+        let help = "Failed requests that count towards oncegate_requests_failing";
         let undelivered = &config.observations(route).undelivered;
         let failures = config.recent_answers(route).total(Answer::is_failure)
             + undelivered.total(Answer::is_failure);

@@ -137,7 +137,7 @@ impl ProxyError {
         }
     }
 
-    fn to_problem(&self, policy: &Policy, headers: &HeaderMap) -> Problem {
+    pub(super) fn to_problem(&self, policy: &Policy, headers: &HeaderMap) -> Problem {
         match self {
             Self::Rejected { rejection, cause } => {
                 let mut problem = Problem::rejection(rejection, policy, headers);

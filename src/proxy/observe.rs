@@ -5,7 +5,7 @@
 
 mod duplicates;
 pub(crate) mod route;
-mod running;
+pub(crate) mod running;
 pub(crate) mod shadow;
 pub(crate) mod tally;
 

@@ -5,7 +5,10 @@ use std::time::Duration;
 use super::document::Severity;
 use crate::{
     fault::Fault,
-    proxy::{Proxy, observe::tally::RECENT_MINUTES},
+    proxy::{
+        Proxy,
+        observe::{running::SLOW_CALL, tally::RECENT_MINUTES},
+    },
     runtime::descriptors,
     store::checks::{
         suspension::SuspendReason,
@@ -17,9 +20,6 @@ use crate::{
 
 /// A shorter outage of the API is only a warning, because every deploy can cause one.
 const LONG_OUTAGE: Duration = Duration::from_mins(1);
-
-/// Running calls to the upstream are reported once the oldest has run this long.
-const SLOW_CALL: Duration = Duration::from_secs(5);
 
 /// How long a check that passes again is still reported.
 const MEMORY: Duration = Duration::from_mins(RECENT_MINUTES as u64);

@@ -21,7 +21,7 @@ use super::{shadow::ShadowStats, tally::Counters};
 use crate::{
     answer::{Answer, IdempotencyStatus, ProblemType},
     fault::Cause,
-    proxy::request::is_key_like,
+    proxy::{reply::problem::Problem, request::is_key_like},
     telemetry::{LogLimiter, metrics::Sample, timestamp},
 };
 
@@ -39,7 +39,7 @@ pub(crate) struct RouteObservations {
     state: Mutex<RouteCounts>,
     /// The requests that shadow mode has evaluated, and those that it has skipped for some cause.
     pub(crate) evaluations: Counters<Result<(), Cause>>,
-    /// The API's responses to requests that had already been counted as abandoned.
+    /// What requests that are counted as abandoned would have got.
     pub(crate) undelivered: Counters<Answer>,
     duplicate_warnings: LogLimiter<60>,
 }
@@ -93,6 +93,29 @@ impl RouteObservations {
                 }
             }
         }
+    }
+
+    /// Counts an answer that is in no access line, because that line ended when the client left.
+    pub(crate) fn record_undelivered(
+        &self,
+        status: StatusCode,
+        outcome: IdempotencyStatus,
+        problem: Option<&Problem>,
+    ) {
+        let answer = Answer {
+            status: Some(status),
+            outcome: Some(outcome),
+            problem: problem.map(|problem| problem.kind),
+            cause: problem.and_then(|problem| problem.cause),
+            client_closed: true,
+            is_protected: true,
+            ..Answer::default()
+        };
+        self.undelivered.add(answer, timestamp::now());
+    }
+
+    pub(crate) fn record_undelivered_problem(&self, problem: &Problem) {
+        self.record_undelivered(problem.status, problem.idempotency_status, Some(problem));
     }
 
     /// Counts whether an execution had the fields that its route names in `reference` and `stamp`.

@@ -1,9 +1,12 @@
 //! Lists the calls to the upstream that are running without a claim, for the report.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
+
+/// The report blames the upstream for a call that has run this long.
+pub(crate) const SLOW_CALL: Duration = Duration::from_secs(5);
 
 /// The lookups of callers and the requests of shadow routes. Executions are not here, because the
 /// table of their claims already lists them.

@@ -6,23 +6,26 @@ use bytes::Bytes;
 use http::{HeaderName, Request, Response, StatusCode, header, request, response};
 use oncegate_core::{
     idempotency::{
-        NotStored, Policy, RouteName, identity::caller, message::request::filter_headers,
-        policy::AuthorizeRequest,
+        NotStored, Policy, RouteName,
+        identity::caller,
+        message::request::filter_headers,
+        policy::{AuthorizeRequest, Mode},
     },
-    routes::canonical,
+    routes::{Route, canonical},
 };
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use url::Url;
 
 use crate::{
     BoxError,
-    answer::IdempotencyStatus,
-    fault::Cause,
+    answer::{IdempotencyStatus, ProblemType},
+    fault::{Cause, Fault, LookupKind},
     proxy::{
         body::{self, Reservation, ResponseBuffer},
         error::LoggedOut,
+        observe::running::SLOW_CALL,
         passthrough,
-        reply::{self, Reply, cors},
+        reply::{self, Reply, cors, problem::Problem},
         request::RequestContext,
     },
     runtime::shutdown::Phase,
@@ -203,7 +206,8 @@ pub(super) fn with_credentials(
 /// Fails if there is no response or only a 1xx, or if a needed body is truncated or too large.
 pub(super) async fn send(
     context: &RequestContext,
-    route: &RouteName,
+    route: &Route,
+    kind: LookupKind,
     destination: &Destination,
     head: request::Parts,
     body_limit: u64,
@@ -212,11 +216,52 @@ pub(super) async fn send(
     let response_timeout = context.config.upstream.settings().response_timeout;
     let _running = context.proxy.observations.calls.start();
     let request = Box::new(Request::from_parts(head, body::full(Bytes::new())));
-    let call = call_upstream(context, route, destination, request, body_limit, needs_body);
+    let call = call_upstream(
+        context,
+        &route.name,
+        destination,
+        request,
+        body_limit,
+        needs_body,
+    );
 
-    tokio::select! {
+    let mut guard = LookupGuard {
+        context,
+        route,
+        kind,
+        running_since: Some(Instant::now()),
+    };
+    let result = tokio::select! {
         result = timeout(response_timeout, call) => result.unwrap_or(Err(AuthError::TimedOut)),
         () = context.proxy.shutdown.reached(Phase::GraceExpired) => Err(AuthError::Draining),
+    };
+    guard.running_since = None;
+    result
+}
+
+/// Counts a slow lookup as timed out if its request is dropped. HTTP/2 clients that give up before
+/// `upstream.response_timeout` would otherwise hide a frozen upstream from the report.
+struct LookupGuard<'a> {
+    context: &'a RequestContext,
+    route: &'a Route,
+    kind: LookupKind,
+    running_since: Option<Instant>,
+}
+
+impl Drop for LookupGuard<'_> {
+    fn drop(&mut self) {
+        if let Some(started) = self.running_since
+            && started.elapsed() >= SLOW_CALL
+            && self.route.policy.mode == Mode::Enforce
+        {
+            let cause = Fault::ApiSlow
+                .because("was still running when the client left")
+                .about(self.kind);
+            let problem = Problem::new(ProblemType::UpstreamTimeout, "").with_cause(cause);
+
+            let observations = self.context.config.observations(self.route);
+            observations.record_undelivered_problem(&problem);
+        }
     }
 }
 

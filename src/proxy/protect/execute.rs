@@ -385,7 +385,7 @@ impl Execution {
         };
 
         let on_timeout = || {
-            recipient.answer_early(Err(ProxyError::StillRunning), started.elapsed());
+            recipient.answer_early(self, Err(ProxyError::StillRunning), started.elapsed());
         };
         let CallEnd { result, permit } = call.run(on_timeout).await;
         let upstream_time = started.elapsed();

@@ -101,7 +101,8 @@ pub(super) async fn look_up(
     let sent_at = BootTime::now();
     let result = auth_request::send(
         context,
-        &route.name,
+        route,
+        LookupKind::ForwardAuth,
         destination,
         head,
         MAX_BODY_BYTES,

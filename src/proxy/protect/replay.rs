@@ -157,7 +157,8 @@ async fn authorize(
     let body_limit = route.policy.max_response_body;
     let response = auth_request::send(
         context,
-        &route.name,
+        route,
+        LookupKind::ReplayAuthorize,
         destination,
         head,
         body_limit,

@@ -36,7 +36,7 @@ use crate::{
 /// on the request. Its caller must apply them, as `proxy::error::problem_reply` does.
 #[derive(Clone, Debug)]
 pub(crate) struct Problem {
-    status: StatusCode,
+    pub(crate) status: StatusCode,
     pub(crate) kind: ProblemType,
     title: &'static str,
     detail: Cow<'static, str>,

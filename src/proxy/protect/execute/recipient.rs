@@ -21,7 +21,7 @@ use super::{
     upstream_result::{NotSent, UpstreamResult},
 };
 use crate::{
-    answer::{Answer, IdempotencyStatus},
+    answer::IdempotencyStatus,
     proxy::{
         access_log::Timings,
         body::Body,
@@ -29,7 +29,7 @@ use crate::{
         reply::{self, Reply, Trailers},
     },
     runtime::memory_budget::with_guard,
-    telemetry::{metrics, timestamp},
+    telemetry::metrics,
 };
 
 pub(super) struct ClientAnswer {
@@ -57,6 +57,7 @@ impl Recipient {
     /// has an answer, `result` is dropped.
     pub(super) fn answer_early(
         &mut self,
+        execution: &Execution,
         result: Result<Executed, ProxyError>,
         upstream_time: Duration,
     ) {
@@ -72,7 +73,7 @@ impl Recipient {
             upstream: upstream_time,
             ..Timings::default()
         };
-        let _ = sender.send(ClientAnswer { result, timings });
+        execution.deliver(sender, ClientAnswer { result, timings });
     }
 
     fn sent_bytes(&self) -> usize {
@@ -101,16 +102,8 @@ impl Execution {
         // The reply is built even if nobody receives it, because that also logs a truncation.
         let result = self.build_reply(result, recipient.sent_bytes(), status, running);
 
-        // A failed send means that no client is waiting for the value any more.
         match recipient {
-            Recipient::Waiting(sender) => {
-                let sent = sender.send(ClientAnswer { result, timings });
-                if let Err(answer) = sent
-                    && let Ok(Executed::Reply(reply)) = answer.result
-                {
-                    self.count_undelivered(&reply);
-                }
-            }
+            Recipient::Waiting(sender) => self.deliver(sender, ClientAnswer { result, timings }),
             Recipient::AwaitingTail { tail_sender, .. } => {
                 // The early head said `Idempotency-Status: executed`, so a fully buffered response
                 // may end only if it is stored. Otherwise `tail_sender` is dropped, which aborts
@@ -136,16 +129,23 @@ impl Execution {
         }
     }
 
-    /// An HTTP/2 client's timeout ends the access line, which therefore cannot show this reply.
-    fn count_undelivered(&self, reply: &Reply) {
-        let answer = Answer {
-            status: Some(reply.response.status()),
-            outcome: Some(reply.status),
-            client_closed: true,
-            ..Answer::default()
+    /// Sends the execution's only answer. If the client has left, the report counts it instead.
+    fn deliver(&self, sender: oneshot::Sender<ClientAnswer>, answer: ClientAnswer) {
+        let Err(undelivered) = sender.send(answer) else {
+            return;
         };
+
         let observations = self.config.observations(&self.route);
-        observations.undelivered.add(answer, timestamp::now());
+        match undelivered.result {
+            Ok(Executed::Reply(reply)) => {
+                observations.record_undelivered(reply.response.status(), reply.status, None);
+            }
+            Ok(Executed::StaleLease | Executed::NotAccepted) => {}
+            Err(error) => {
+                let problem = error.to_problem(&self.route.policy, &self.inbound.parts.headers);
+                observations.record_undelivered_problem(&problem);
+            }
+        }
     }
 
     /// Builds the client's reply, without the first `sent_bytes` of its body, which `recording` has

@@ -63,7 +63,8 @@ pub(super) async fn record(
     let (chunk_sender, chunk_receiver) = mpsc::channel(1);
     let (tail_sender, tail_receiver) = oneshot::channel();
     let reply = streaming_reply(head.clone(), chunk_receiver, tail_receiver, max_bytes);
-    recipient.answer_early(Ok(Executed::Reply(Box::new(reply))), upstream_time);
+    let executed = Executed::Reply(Box::new(reply));
+    recipient.answer_early(execution, Ok(executed), upstream_time);
 
     let mut sent_bytes = 0;
     let end = tokio::select! {

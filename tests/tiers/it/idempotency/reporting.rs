@@ -1,5 +1,6 @@
 //! What `oncegate report` and shadow mode tell an operator.
 
+mod abandoned;
 mod parties;
 mod present;
 mod recent;
