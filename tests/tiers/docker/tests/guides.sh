@@ -180,9 +180,12 @@ secrets_stay_private() {
     expect "the keys' owners" "$reader:65532" "$(stat -c %u:%g "$included"/config/*.key | sort -u)"
 }
 
-run_cron_lines() { as_reader sh -c "$(sed -n 's|^\*/5 \* \* \* \* ||p' "$guide")" </dev/null 2>&1; }
+# run_cron_line WORD: runs the guide's cron line whose command begins with WORD.
+run_cron_line() { as_reader sh -c "$(printed "$guide" "* $1" | cut -d ' ' -f 6-)" </dev/null 2>&1; }
 
-cron_reports() { [[ $(run_cron_lines) == *"$1"* ]]; }
+run_cron_lines() { run_cron_line report && run_cron_line curl; }
+
+cron_reports() { [[ $(run_cron_line report) == *"$1"* ]]; }
 
 cron_lines() {
     expect "the output without a problem" "" "$(run_cron_lines)"
@@ -196,7 +199,7 @@ cron_lines() {
 checked_out() {
     check_out HEAD~
     reload_nginx
-    wait_until 30 "cron reports the proxy" cron_reports 'Payments do not reach oncegate'
+    wait_until 30 "cron reports the proxy" prints 'Payments do not reach oncegate' run_cron_line curl
     expect_failure 1 '201 Created' follow_console "$(printed "$guide" replayed)" ''
     count_readers_order
 
@@ -399,6 +402,7 @@ moved_in() {
     secrets_stay_private
 
     use_production_file
+    quietly enter "$(printed "$guide" '--no-deps oncegate doctor')"
     expect_failure 73 'in use' enter "$move"
     expect "oncegate's container after a failed move" "" "$(container oncegate)"
 
