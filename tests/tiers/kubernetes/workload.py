@@ -43,7 +43,10 @@ class Handler(BaseHTTPRequestHandler):
 class Api(Handler):
     def do_GET(self):
         """Answers health checks and the starter file's `GET /me`."""
-        self.respond(200, {"id": 1})
+        if self.path == "/me" and self.headers["Authorization"] != "Bearer alice":
+            self.respond(401, {})
+        else:
+            self.respond(200, {"id": 1})
 
     def do_POST(self):
         order = self.read_json()
