@@ -52,8 +52,14 @@ fn configurations_are_valid() {
 
     let ca = TestCa::new();
     ca.issue("tls", "localhost");
-    for file in ["tls.crt", "tls.key"] {
-        fs::copy(ca.path(file), dir.path().join(file)).unwrap();
+    for (issued, printed) in [
+        ("tls.crt", "tls/server.crt"),
+        ("tls.key", "tls/server.key"),
+        ("tls.crt", "clients/ca.crt"),
+    ] {
+        let copy = dir.path().join(printed);
+        fs::create_dir_all(copy.parent().unwrap()).unwrap();
+        fs::copy(ca.path(issued), copy).unwrap();
     }
 
     let mut files = Vec::new();
