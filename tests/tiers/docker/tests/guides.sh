@@ -143,7 +143,7 @@ mistakes_shown() {
     expect_finding 'correct `forward_auth.identity`'
 
     correct $'-json:/id\n+json:/user_id\n@@\n-"/api/payments"\n+"/payments"'
-    expect_finding 'no route protects their path'
+    expect_finding 'no request has matched `create-payment`'
 
     correct $'-"/payments"\n+"/api/payments"'
     expect "a payment with an API key" 201 "$(status_at http://127.0.0.1:9181/api/payments -H 'X-API-Key: live' \
