@@ -396,6 +396,7 @@ moved_in() {
     pay_through_old_oncegate
 
     follow "$guide" 'Create the configuration'
+    expect_failure 2 'No such file' enter "${copy/old-oncegate/misspelt}"
     quietly enter "$copy"
     edit "$config" $'-127.0.0.1:8000\n+api:9000'
     expect_failure 1 'not empty' enter "$copy"
