@@ -6,6 +6,7 @@ source tests/shared/checks.sh
 guide=$repository/docs/guides/docker.md
 operations=$repository/docs/guides/docker-operations.md
 proxies_page=$repository/docs/guides/docker-proxies.md
+backup_page=$repository/docs/guides/backup.md
 containers_page=$repository/docker/README.md
 proxy=http://127.0.0.1:8080
 admin=http://127.0.0.1:9180
@@ -119,6 +120,9 @@ printed() {
         END { exit !is_found }
     ' "$1" || fail "$1 has no code block with $2"
 }
+
+# quoted PAGE TEXT: prints the first code span of a Markdown file that contains TEXT.
+quoted() { grep -oP '`[^`]+`' "$1" | tr -d '`' | grep -m 1 -F -- "$2" || fail "$1 has no code span with $2"; }
 
 # run_printed PAGE TEXT [OPTIONS]: runs that block, with further options for its last command.
 run_printed() {

@@ -128,7 +128,7 @@ import_postgres() {
 
     mkdir -p "$root/etc"
     install -d -m 1777 "$root/tmp" "$root/var/run/postgresql"
-    copy_with_libraries "$root" /bin/sh "$bin"/{initdb,postgres,pg_ctl,pg_isready,psql} \
+    copy_with_libraries "$root" /bin/sh "$bin"/{initdb,postgres,pg_ctl,pg_isready,psql,pg_dump,pg_restore,createdb} \
         "$bin"/../lib/{plpgsql,dict_snowball}.so
     cp -RL --parents "/usr/share/postgresql/$(basename "$(dirname "$bin")")"/{*.*,timezonesets,tsearch_data,extension} \
         /usr/share/zoneinfo/UTC "$root"

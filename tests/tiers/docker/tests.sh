@@ -47,6 +47,8 @@ run_tests() {
     quietly enter 'docker compose down --timeout 0'
 
     check "the steps in compose.postgres.yaml can be repeated" postgres_steps
+    check "its PostgreSQL is backed up and restored, and nothing is overwritten" postgres_restored
+    check "an embedded store is restored after the loss of its volume" embedded_restored
     check "the trial starts, with a durable Redis on a network of its own" trial_steps
 
     # These follow another project, with the README's API and routes.

@@ -50,7 +50,75 @@ postgres_steps() {
     expect "passwords" 2 "$(wc -l <"$project/.env")"
     expect "the mode of .env" 600 "$(stat -c %a "$project/.env")"
     quietly in_project git check-ignore .env
-    quietly compose -f compose.postgres.yaml down
+}
+
+# start_on_store URL: starts oncegate on that store. COMPOSE_FILE must list $folder/store.yaml.
+start_on_store() {
+    echo "services: {oncegate: {environment: {ONCEGATE_STORE: '$1'}}}" >"$folder/store.yaml"
+    quietly compose up --detach --no-deps api oncegate
+    wait_for_proxy
+}
+
+# run_in_postgres TEXT: runs the backup guide's block that contains TEXT, with its prefix for Compose.
+run_in_postgres() {
+    local prefix commands
+    prefix=$(quoted "$backup_page" 'compose exec')
+    commands=$(printed "$backup_page" "$1" | sed -E "s/pg_|createdb/${prefix/SERVICE/postgres} &/g")
+    in_project bash -c "$commands" </dev/null
+}
+
+# Continues in the project of postgres_steps.
+postgres_restored() {
+    local project=$folder/clone/docker
+    local -x COMPOSE_FILE=compose.postgres.yaml
+    quietly run_in_postgres pg_dump
+    expect "a later payment" "201 executed pay_2" "$(pay later '{"amount": 2}')"
+    expect_failure 1 exists run_in_postgres pg_dump
+
+    quietly compose stop oncegate
+    quietly run_in_postgres pg_restore
+    expect_failure 1 exists run_in_postgres pg_restore
+
+    COMPOSE_FILE+=:$folder/store.yaml
+    start_on_store postgres://oncegate@postgres/restored
+    expect "the retry" "201 replayed pay_1" "$(pay first '{"amount": 1}')"
+    expect "restored records" 1 "$(oncegate keys list | grep -c create-payment)"
+
+    start_on_store postgres://oncegate@postgres/oncegate
+    expect "a retry on the old database" "201 replayed pay_2" "$(pay later '{"amount": 2}')"
+    expect "executions" 2 "$(payment_count)"
+    quietly compose down
+}
+
+# in_volume COMMAND...: runs COMMAND in the embedded store's folder, which it finds as the backup guide does.
+in_volume() {
+    local inspect project
+    inspect=$(quoted "$backup_page" 'volume inspect')
+    project=$(bash -c "${inspect/VOLUME/oncegate_token}") && in_project "$@"
+}
+
+embedded_restored() {
+    local project=$folder/clone/docker
+    local -x COMPOSE_FILE=compose.yaml:$folder/store.yaml
+    start_on_store file:/var/lib/oncegate/oncegate.db
+    expect_one_execution
+
+    quietly compose stop oncegate
+    quietly in_volume run_printed "$backup_page" 'cp oncegate.db'
+    in_volume mv backup "$folder"
+    quietly compose rm --force oncegate
+    quietly docker volume rm oncegate_token
+
+    quietly in_project bash -c "$(quoted "$backup_page" --no-start)"
+    in_volume mv "$folder/backup" .
+    quietly in_volume run_printed "$backup_page" 'cp backup/oncegate.db'
+    quietly in_volume bash -c "$(quoted "$backup_page" chown)"
+    expect_failure 1 exists in_volume run_printed "$backup_page" 'cp backup/oncegate.db'
+
+    start_on_store "$(quoted "$backup_page" file:/var)"
+    expect "the retry" "201 replayed pay_1" "$(pay first '{"amount": 1}')"
+    expect "executions" 1 "$(payment_count)"
+    quietly compose down --volumes
 }
 
 trial_steps() {

@@ -64,15 +64,10 @@ remove_site() {
     rm -r "$project" "$home/shop-oncegate" "$home/ledger/orders"
 }
 
-# quoted TEXT: prints the first inline code of the recipes that contains TEXT.
-quoted() {
-    grep -o '`[^`]*`' "$proxies_page" | tr -d '`' | grep -m 1 -F -- "$1" || fail "$proxies_page does not quote $1"
-}
-
 # replace FILE OLD NEW
 replace() { edit "$1" "-$2"$'\n+'"${3//$'\n'/$'\n+'}"; }
 
-apply_compose_files() { quietly enter "$(quoted 'compose up')"; }
+apply_compose_files() { quietly enter "$(quoted "$proxies_page" 'compose up')"; }
 
 # variables NAME...: prints those members of PHP's $_SERVER, for a client that tries to forge them.
 variables() {
@@ -115,7 +110,7 @@ nginx_with_prefix() {
     test_privately
 
     follow_nginx_recipe prefix.conf 'proxy_pass http://api:9000/;'
-    replace prefix.conf '$request_uri;' "; $(quoted 'rewrite ^')"
+    replace prefix.conf '$request_uri;' "; $(quoted "$proxies_page" 'rewrite ^')"
     reload_web
     enforce_and_check
     stop_visitor
@@ -126,7 +121,8 @@ nginx_on_the_host() {
     start_site api.yaml:host.yaml
     test_privately
 
-    replace host.conf '127.0.0.1:8080;' "$(quoted 127.0.0.1); $(printed "$proxies_page" proxy_pass | tail -n +2)"
+    replace host.conf '127.0.0.1:8080;' \
+        "$(quoted "$proxies_page" 127.0.0.1); $(printed "$proxies_page" proxy_pass | tail -n +2)"
     reload_web
     enforce_and_check
     stop_visitor
@@ -138,7 +134,7 @@ nginx_on_the_host() {
 php_adopted() {
     start_site php-fpm.yaml
     sed -i '/^ *api:/ { s/api:/web:/p; s/web:/php-fpm:/ }' "$services"
-    replace "$config" 'url = "http://api:9000"' "$(quoted 'url = ')"
+    replace "$config" 'url = "http://api:9000"' "$(quoted "$proxies_page" 'url = ')"
 
     quietly enter "grep -vE '^ *(listen|add_header|error_page) ' site.conf >private.conf"
     edit private.conf "$(printed "$proxies_page" @no_response)"
@@ -243,7 +239,7 @@ php_warning() {
 
     route=$(sed -n '/^name = "create-payment"/,/^$/ { s/create/script/; s|"/api|"/index.php/api|; p }' "$config")
     replace "$config" 'key.required = true' "key.required = true
-        $(quoted outcome.store)
+        $(quoted "$proxies_page" outcome.store)
         [[route]]
         $route"
     quietly oncegate reload
@@ -291,8 +287,8 @@ traefik_file() {
     test_privately
     stop_visitor
 
-    replace traefik/routes.yaml http://api:9000 "$(quoted http://oncegate)"
-    quietly enter "$(quoted '--no-deps traefik')"
+    replace traefik/routes.yaml http://api:9000 "$(quoted "$proxies_page" http://oncegate)"
+    quietly enter "$(quoted "$proxies_page" '--no-deps traefik')"
     enforce_and_check
     remove_site
 }
@@ -317,8 +313,8 @@ no_proxy() {
     stop_visitor
     quietly enter "cp compose.production.yaml $services ~"
 
-    append compose.production.yaml "services: { api: { $(quoted '!reset') } }"
-    sed -i -e "/ ports:/a\      - $(quoted 80:)" -e "/$(quoted TRUSTED):/d" "$services"
+    append compose.production.yaml "services: { api: { $(quoted "$proxies_page" '!reset') } }"
+    sed -i -e "/ ports:/a\      - $(quoted "$proxies_page" 80:)" -e "/$(quoted "$proxies_page" TRUSTED):/d" "$services"
     apply_compose_files
     enforce_and_check
 
@@ -337,10 +333,10 @@ shared_network() {
     quietly docker exec --detach other php -S 0.0.0.0:9181
 
     replace "$services" '- default' '- shared'
-    replace "$config" http://api:9000 "http://$(quoted -api-):9000"
+    replace "$config" http://api:9000 "http://$(quoted "$proxies_page" -api-):9000"
     test_privately
 
-    replace Caddyfile api:9000 "$(quoted -oncegate-):9181"
+    replace Caddyfile api:9000 "$(quoted "$proxies_page" -oncegate-):9181"
     quietly enter 'docker compose exec caddy caddy reload'
     enforce_and_check
     expect "connections to the other project" "" "$(docker logs other 2>&1 | grep Accepted)"
