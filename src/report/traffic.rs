@@ -46,7 +46,7 @@ pub(super) struct Traffic<'a> {
     /// This is set for a `[[route]]` that is not off, and that no request has matched.
     pub(super) unused_since: Option<WallMillis>,
     pub(super) answers: Vec<(Answer, Tally)>,
-    /// What the requests that `answers` has as abandoned would have got.
+    /// The later results of requests that `answers` has as abandoned, or whose body broke off.
     pub(super) undelivered: Vec<(Answer, Tally)>,
     /// The requests that shadow mode has evaluated, and those that it has skipped for some cause.
     pub(super) evaluations: Vec<(Result<(), Cause>, Tally)>,

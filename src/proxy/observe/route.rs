@@ -39,7 +39,7 @@ pub(crate) struct RouteObservations {
     state: Mutex<RouteCounts>,
     /// The requests that shadow mode has evaluated, and those that it has skipped for some cause.
     pub(crate) evaluations: Counters<Result<(), Cause>>,
-    /// What requests that are counted as abandoned would have got.
+    /// What abandoned requests would have got, and the failures of slow responses that began well.
     pub(crate) undelivered: Counters<Answer>,
     duplicate_warnings: LogLimiter<60>,
 }
@@ -95,7 +95,7 @@ impl RouteObservations {
         }
     }
 
-    /// Counts an answer that is in no access line, because that line ended when the client left.
+    /// Counts an answer that is in no access line, because the client had left or had its status.
     pub(crate) fn record_undelivered(
         &self,
         status: StatusCode,

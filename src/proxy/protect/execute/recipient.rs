@@ -49,6 +49,8 @@ pub(super) enum Recipient {
         tail_sender: oneshot::Sender<Body>,
         /// The number of body bytes that precede the tail.
         sent_bytes: usize,
+        /// Whether the body broke off after a start that the report did not count as a failure.
+        has_uncounted_failure: bool,
     },
 }
 
@@ -73,7 +75,14 @@ impl Recipient {
             upstream: upstream_time,
             ..Timings::default()
         };
-        execution.deliver(sender, ClientAnswer { result, timings });
+        let answer = ClientAnswer { result, timings };
+        match &answer.result {
+            // The body can still break off, so the report must not count a success for it.
+            Ok(Executed::Reply(reply)) if !reply.response.status().is_server_error() => {
+                let _ = sender.send(answer);
+            }
+            Ok(_) | Err(_) => execution.deliver(sender, answer),
+        }
     }
 
     fn sent_bytes(&self) -> usize {
@@ -104,7 +113,15 @@ impl Execution {
 
         match recipient {
             Recipient::Waiting(sender) => self.deliver(sender, ClientAnswer { result, timings }),
-            Recipient::AwaitingTail { tail_sender, .. } => {
+            Recipient::AwaitingTail {
+                tail_sender,
+                has_uncounted_failure,
+                ..
+            } => {
+                if has_uncounted_failure {
+                    self.count_undelivered(&result);
+                }
+
                 // The early head said `Idempotency-Status: executed`, so a fully buffered response
                 // may end only if it is stored. Otherwise `tail_sender` is dropped, which aborts
                 // it. A body that is too large or too slow to buffer is never replayed, so this
@@ -131,12 +148,14 @@ impl Execution {
 
     /// Sends the execution's only answer. If the client has left, the report counts it instead.
     fn deliver(&self, sender: oneshot::Sender<ClientAnswer>, answer: ClientAnswer) {
-        let Err(undelivered) = sender.send(answer) else {
-            return;
-        };
+        if let Err(undelivered) = sender.send(answer) {
+            self.count_undelivered(&undelivered.result);
+        }
+    }
 
+    fn count_undelivered(&self, result: &Result<Executed, ProxyError>) {
         let observations = self.config.observations(&self.route);
-        match undelivered.result {
+        match result {
             Ok(Executed::Reply(reply)) => {
                 observations.record_undelivered(reply.response.status(), reply.status, None);
             }

@@ -59,6 +59,8 @@ pub(super) async fn record(
     buffer.reserve_for_slow_body();
     let max_bytes = estimate_max_bytes(&buffer, execution.route.policy.max_response_body);
 
+    let has_failed = matches!(recipient, Recipient::Answered) || head.status.is_server_error();
+
     // If the client is gone or already got a 504, the reply is dropped, which closes both channels.
     let (chunk_sender, chunk_receiver) = mpsc::channel(1);
     let (tail_sender, tail_receiver) = oneshot::channel();
@@ -67,8 +69,12 @@ pub(super) async fn record(
     recipient.answer_early(execution, Ok(executed), upstream_time);
 
     let mut sent_bytes = 0;
+    let mut is_truncated = false;
     let end = tokio::select! {
-        read = relay(execution, &mut buffer, chunk_sender, &mut sent_bytes) => ReadEnd::of(read),
+        read = relay(execution, &mut buffer, chunk_sender, &mut sent_bytes) => {
+            is_truncated = read == Err(NotStored::Broken);
+            ReadEnd::of(read)
+        }
         // The body may be endless, so the recording stops here. If the client is still connected,
         // it gets the rest unrecorded (`Unfinished`). Otherwise the response is dropped (`Broken`).
         () = tokio::time::sleep_until(deadline) => {
@@ -85,6 +91,7 @@ pub(super) async fn record(
     *recipient = Recipient::AwaitingTail {
         tail_sender,
         sent_bytes,
+        has_uncounted_failure: is_truncated && !has_failed,
     };
     UpstreamResult::new(head, buffer, end)
 }

@@ -202,3 +202,40 @@ fn timeout_and_a_later_loss_are_one_failure_with_or_without_the_client() {
     assert_eq!(failures(&proxy), 5.0);
     assert_eq!(upstream.executions_total(), 5);
 }
+
+#[test]
+fn slow_response_that_breaks_off_is_one_failure_with_or_without_the_client() {
+    for status in [200, 500] {
+        let (head, end) = (Latch::new(), Latch::new());
+        let (script_head, script_end) = (head.clone(), end.clone());
+        let upstream = Upstream::start(Script::on_request(move |exchange| {
+            exchange.execute();
+            script_head.wait();
+            exchange.send(format!("HTTP/1.1 {status} X\r\nContent-Length: 9\r\n\r\na").as_bytes());
+            script_end.wait();
+            exchange.close();
+        }));
+        let proxy = Proxy::builder(&upstream).route(&route("pay", "")).start();
+        let mut client = H2Client::connect(proxy.address());
+
+        let [patient, impatient @ ..] = start_five(&mut client);
+        head.wait_for_waiters(5);
+        give_up(impatient);
+        wait_for_recent(&proxy, "pay", &["4 abandoned"]);
+
+        head.open();
+        proxy.wait_until("the last client has its head", || {
+            Scrape::fetch(&proxy).sum("oncegate_requests_total") == 5.0
+        });
+        end.open();
+        assert!(client.finish(patient).is_err());
+
+        proxy.wait_until("all five have ended and are counted", || {
+            let running = Scrape::fetch(&proxy).sum("oncegate_executions_in_flight");
+            running == 0.0 && failures(&proxy) >= 5.0
+        });
+        assert_eq!(proxy.report(&["--check"]).code, 1);
+        assert_eq!(failures(&proxy), 5.0);
+        assert_eq!(upstream.executions_total(), 5);
+    }
+}
