@@ -20,12 +20,6 @@ use crate::{
 /// 15 seconds, because it polls every five.
 const QUIET_PERIOD: Duration = Duration::from_secs(8);
 
-const EFFECTS_OF_LOOP: [Fault; 3] = [
-    Fault::ApiUnreachable,
-    Fault::LookupFailed(StatusCode::LOOP_DETECTED),
-    Fault::ServerError(StatusCode::LOOP_DETECTED),
-];
-
 /// What is known about one fault.
 #[derive(Default)]
 pub(super) struct Evidence<'a> {
@@ -57,10 +51,10 @@ pub(super) fn collect<'a>(
         faults.entry(check.fault()).or_default().check = Some(check);
     }
 
-    // To a single request, a loop looks like a failure of the API. Only the health check can tell.
+    // While the health check loops, requests are refused as if the API were down.
     let has_loop = faults.contains_key(&Fault::Loop);
     let root_cause = |fault| {
-        if has_loop && EFFECTS_OF_LOOP.contains(&fault) {
+        if has_loop && fault == Fault::ApiUnreachable {
             Fault::Loop
         } else {
             fault
@@ -80,6 +74,11 @@ pub(super) fn collect<'a>(
                 evidence.skipped += *tally;
             }
         }
+    }
+
+    // A request in a loop passes twice. On the way back, oncegate's own 508 looks like the API's.
+    if faults.contains_key(&Fault::Loop) {
+        faults.remove(&Fault::ServerError(StatusCode::LOOP_DETECTED));
     }
 
     if let Some(unrouted) = faults.get_mut(&Fault::Unrouted) {

@@ -7,7 +7,6 @@ use std::{
     time::Duration,
 };
 
-use http::StatusCode;
 use oncegate_core::idempotency::{
     RouteName, WallMillis, policy::response_conditions::ReleaseCause,
 };
@@ -380,10 +379,6 @@ fn fault_remedy(fault: Fault) -> &'static str {
             "give every instance the same keys, including the old ones (docs/guides/encryption.md)"
         }
         Fault::Loop => CheckAnswer::Loop.remedy(),
-        Fault::LookupFailed(StatusCode::LOOP_DETECTED)
-        | Fault::ServerError(StatusCode::LOOP_DETECTED) => {
-            "this usually means a loop, so check that `upstream.url` does not lead back to oncegate"
-        }
         Fault::OutOfMemory => {
             "raise `limits.body_memory` if there is memory to spare (docs/reference/limits.md)"
         }

@@ -120,6 +120,11 @@ pub(super) async fn look_up(
     if is_denial(response.head.status) {
         return Ok(Lookup::Denied(Box::new(response)));
     }
+    if CheckAnswer::of_response(&response.head) == CheckAnswer::Loop {
+        let error = AuthError::Status(response.head.status);
+        return Err(unavailable(IdentityFailure::Loop, error));
+    }
+
     let identity = match read_identity(&response.head, &response.body, settings) {
         Ok(identity) => identity,
         Err(error) => {
@@ -221,15 +226,14 @@ pub(crate) async fn look_up_stranger(
     let address = LastAddress::default();
     let exchange = async {
         let sent = passthrough::send(&upstream, None, &Destination::Any, &address, request).await;
-        let response = match sent {
-            Ok(received) => received.response,
+        let (head, body) = match sent {
+            Ok(received) => received.response.into_parts(),
             Err(error) if error.is_unprocessed() => return Err(BoxError::from(error)),
             Err(_) => return Ok(StrangerLookup::Failed(CheckAnswer::ConnectionLost)),
         };
-        if CheckAnswer::of_response(&response) == CheckAnswer::Loop {
+        if CheckAnswer::of_response(&head) == CheckAnswer::Loop {
             return Ok(StrangerLookup::Failed(CheckAnswer::Loop));
         }
-        let (head, body) = response.into_parts();
 
         let is_id_in_body = routes.iter().any(|settings| settings.identity.reads_body());
         let body = if head.status.is_success() && is_id_in_body {

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use http::{HeaderValue, Request, Response, StatusCode, header};
+use http::{HeaderValue, Request, StatusCode, header, response};
 use http_body_util::{BodyExt, Limited};
 use tokio::time::timeout;
 
@@ -37,11 +37,11 @@ pub(crate) enum CheckAnswer {
 
 impl CheckAnswer {
     /// Some servers answer 508 when they are overloaded, but not with a problem document.
-    pub(crate) fn of_response<B>(response: &Response<B>) -> Self {
-        let content_type = response.headers().get(header::CONTENT_TYPE);
+    pub(crate) fn of_response(head: &response::Parts) -> Self {
+        let content_type = head.headers.get(header::CONTENT_TYPE);
         let is_problem = content_type.is_some_and(|value| value == "application/problem+json");
 
-        match response.status() {
+        match head.status {
             StatusCode::LOOP_DETECTED if is_problem => Self::Loop,
             status => Self::Status(status),
         }
@@ -169,11 +169,11 @@ impl Check {
             return CheckAnswer::ConnectionLost;
         };
 
-        let answer = CheckAnswer::of_response(&response);
-        let body = Limited::new(response.into_body(), MAX_BODY_BYTES);
+        let (head, body) = response.into_parts();
+        let body = Limited::new(body, MAX_BODY_BYTES);
         let _ = timeout(BODY_TIMEOUT, body.collect()).await;
 
-        answer
+        CheckAnswer::of_response(&head)
     }
 }
 

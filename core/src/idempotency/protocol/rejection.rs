@@ -127,6 +127,8 @@ pub enum IdentityFailure {
     TimedOut,
     /// The lookup got no complete response for another reason.
     NoResponse,
+    /// The lookup came back to oncegate.
+    Loop,
     /// The lookup got a response with this status, and no usable ID.
     NoId(StatusCode),
 }

@@ -171,6 +171,9 @@ pub(crate) fn identity_unavailable(failure: IdentityFailure) -> Cause {
         IdentityFailure::Unreachable => no_response(Fault::ApiUnreachable),
         IdentityFailure::TimedOut => no_response(Fault::ApiSlow),
         IdentityFailure::NoResponse => no_response(Fault::LookupUnanswered),
+        IdentityFailure::Loop => Fault::Loop
+            .because("came back to oncegate")
+            .about(LookupKind::ForwardAuth),
         IdentityFailure::NoId(status) => Fault::of_lookup(status)
             .because(match status.as_u16() {
                 ..300 => "returned no ID at `forward_auth.identity`",

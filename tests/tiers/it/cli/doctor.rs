@@ -10,8 +10,11 @@ use crate::support::{
 
 /// Configures both of the requests that `doctor` sends to the API.
 fn with_checks(upstream: &Upstream) -> ProxyBuilder {
+    with_lookup(upstream).set("upstream", "health_uri = '/health'")
+}
+
+fn with_lookup(upstream: &Upstream) -> ProxyBuilder {
     Proxy::builder(upstream)
-        .set("upstream", "health_uri = '/health'")
         .defaults("scope = ['forward-auth']")
         .defaults("forward_auth = { request = 'GET /me', identity = 'json:/id' }")
 }
@@ -73,6 +76,25 @@ fn doctor_and_the_report_call_only_oncegates_own_508_a_loop() {
     wait_for_findings(&proxy, &["error oncegate loop"]);
     for warning in api_warnings(&looping) {
         assert!(warning.contains("in a loop"), "{warning}");
+    }
+}
+
+#[test]
+fn report_names_a_loop_without_a_health_check_and_counts_each_request_once() {
+    for mode in ["enforce", "shadow"] {
+        let config = with_lookup(&Upstream::payments()).defaults(&format!("mode = '{mode}'"));
+        let proxy = config.start();
+        let own_url = format!("url = 'http://{}'", proxy.address().tcp());
+        proxy.reload(&config.set("upstream", &own_url)).unwrap();
+
+        for key in ["a", "b", "c", "d", "e", "f"] {
+            proxy.send(&Req::pay(key));
+        }
+
+        proxy.wait_until("the report counts six requests", || {
+            proxy.report(&[]).stdout.contains("6 requests were")
+        });
+        wait_for_findings(&proxy, &["error oncegate loop"]);
     }
 }
 
