@@ -272,7 +272,7 @@ has_two_servers() { (($(get http://127.0.0.1:8080/api/http/services/api@docker |
 # The reader copies the API's labels to oncegate, instead of following the recipe.
 traefik_alternates() {
     quietly enter "sed -i '/^services:/,\$d' compose.production.yaml"
-    replace "$services" '[traefik.enable=false]' "
+    replace "$services" "[traefik.enable=false]   # Traefik's labels belong on your API." "
       - traefik.docker.network=shop_default
 $(sed -n 's/9000/9181/; /- traefik/p' "$project/traefik-labels.yaml")"
     apply_compose_files
