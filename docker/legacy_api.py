@@ -57,12 +57,22 @@ class Payments(BaseHTTPRequestHandler):
         with contextlib.suppress(ConnectionResetError):
             super().handle()
 
+    def parse_request(self):
+        """Also reads the body, which http.server would otherwise take for the next request."""
+        if not super().parse_request():
+            return False
+        if "Transfer-Encoding" in self.headers:
+            self.respond(411, {"error": "Content-Length is missing"}, {"Connection": "close"})
+            return False
+
+        self.body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        return True
+
     def do_POST(self):
-        body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         if self.path not in PATHS:
             return self.respond(404, {"error": "no such resource"})
         try:
-            order = json.loads(body)
+            order = json.loads(self.body)
             amount = int(order["amount"])
             seconds = float(order.get("seconds", 0))
         except (ValueError, KeyError, TypeError):

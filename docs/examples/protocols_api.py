@@ -36,9 +36,7 @@ class Protocols(api.Payments):
         }
         if self.path not in handlers:
             return super().do_POST()
-
-        body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        return handlers[self.path](body.decode())
+        return handlers[self.path](self.body.decode())
 
     def webhook(self, body):
         if self.headers.get("Stripe-Signature") != "valid":

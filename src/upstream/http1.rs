@@ -257,6 +257,12 @@ impl Http1Checkout {
             return self.choose_after_early_response(status);
         }
 
+        // The upstream would take an unread body for the next request, and its answer would reach
+        // the connection's next caller.
+        if request_info.may_have_unread_body(status) {
+            return AfterResponse::Close;
+        }
+
         // A body with neither a length nor chunks ends when the upstream closes the connection
         // (RFC 9112 §6.3). The pool would take that for an early close, and pause reuse.
         let is_framed = body.size_hint().exact().is_some() || response_info.has_transfer_encoding;

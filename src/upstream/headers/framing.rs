@@ -16,15 +16,8 @@ use crate::upstream::RequestBody;
 /// # Errors
 /// Returns an error if the header map is full.
 pub(crate) fn set_framing(request: &mut Request<RequestBody>) -> Result<(), MaxSizeReached> {
-    let length = if request.body().is_end_stream() {
-        Some(0)
-    } else {
-        request.body().size_hint().exact()
-    };
-    let expects_body = matches!(
-        *request.method(),
-        Method::POST | Method::PUT | Method::PATCH
-    );
+    let length = body_length(request.body());
+    let expects_body = expects_body(request.method());
     let headers = request.headers_mut();
 
     // An empty body needs a length only if the client sent one or the method normally has a body
@@ -59,6 +52,20 @@ pub(crate) fn set_framing(request: &mut Request<RequestBody>) -> Result<(), MaxS
         headers.try_insert(name, value)?;
     }
     Ok(())
+}
+
+/// Returns the length of `body` in bytes, or `None` if it has to be sent in chunks.
+pub(crate) fn body_length(body: &RequestBody) -> Option<u64> {
+    if body.is_end_stream() {
+        Some(0)
+    } else {
+        body.size_hint().exact()
+    }
+}
+
+/// Returns whether a request with `method` normally has a body.
+pub(crate) fn expects_body(method: &Method) -> bool {
+    matches!(*method, Method::POST | Method::PUT | Method::PATCH)
 }
 
 fn has_nonzero_content_length(headers: &HeaderMap, length: u64) -> bool {

@@ -7,12 +7,17 @@ use http::{
 };
 
 use super::IDLE_TIMEOUT;
-use crate::upstream::{RequestBody, headers};
+use crate::upstream::{
+    RequestBody,
+    headers::{self, framing},
+};
 
 static KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
 
 pub(super) struct RequestInfo {
     method: Method,
+    /// `None` if the body is sent in chunks.
+    body_length: Option<u64>,
     /// The protocols offered in `Upgrade`, in lower case.
     upgrade: Vec<Vec<u8>>,
     pub(super) uses_connection_auth: bool,
@@ -32,8 +37,22 @@ impl RequestInfo {
         let credentials = request.headers().get_all(header::AUTHORIZATION);
         Self {
             method: request.method().clone(),
+            body_length: framing::body_length(request.body()),
             upgrade: upgrade.map(<[u8]>::to_ascii_lowercase).collect(),
             uses_connection_auth: credentials.iter().any(uses_connection_auth),
+        }
+    }
+
+    /// Returns whether an upstream that has answered with `status` may have left the body unread.
+    ///
+    /// A server must read the whole body or close the connection (RFC 9112 §9.3), but some leave
+    /// that to the application. An application often ignores chunks, a body that it does not
+    /// expect, and the body of a request that it refuses or redirects.
+    pub(super) fn may_have_unread_body(&self, status: StatusCode) -> bool {
+        match self.body_length {
+            Some(0) => false,
+            Some(_) => !framing::expects_body(&self.method) || !status.is_success(),
+            None => true,
         }
     }
 

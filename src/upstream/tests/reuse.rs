@@ -135,6 +135,33 @@ async fn connection_level_auth_prevents_reuse() {
     assert!(is_reused_after(basic, OK_RESPONSE).await);
 }
 
+#[tokio::test]
+async fn only_a_body_that_was_probably_read_allows_reuse() {
+    for (method, body, status, is_reused) in [
+        ("POST", "body", 201, true),
+        ("PUT", "body", 200, true),
+        ("PATCH", "body", 204, true),
+        ("POST", "", 402, true),
+        ("DELETE", "", 404, true),
+        ("POST", "body", 303, false),
+        ("PUT", "body", 402, false),
+        ("PATCH", "body", 500, false),
+        ("GET", "body", 200, false),
+        ("HEAD", "body", 200, false),
+        ("DELETE", "body", 204, false),
+        ("OPTIONS", "body", 200, false),
+    ] {
+        let request = Request::builder().method(method).body(full_body(body));
+        let reply = format!("HTTP/1.1 {status} X\r\nContent-Length: 0\r\n\r\n");
+
+        assert_eq!(
+            is_reused_after(request.unwrap(), &reply).await,
+            is_reused,
+            "{method} {body:?} {status}"
+        );
+    }
+}
+
 /// A body that declares a length of four bytes.
 struct FourByteBody(RequestBody);
 

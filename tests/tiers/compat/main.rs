@@ -25,5 +25,6 @@ mod server;
 mod shop;
 mod simplejwt;
 mod tools;
+mod unread_body;
 mod uploads;
 mod vendor;

@@ -155,6 +155,32 @@ fn request_lost_on_a_reused_connection_is_logged_and_pauses_reuse() {
 }
 
 #[test]
+fn body_that_may_be_unread_closes_its_connection_and_does_not_pause_reuse() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        exchange.respond(exchange.request.target[1..].parse().unwrap(), &[], b"");
+    }));
+    let proxy = Proxy::builder(&upstream).start();
+
+    for request in [
+        Req::post("/402").auth("a").key("k"),
+        Req::post("/402"),
+        Req::post("/200").chunked(),
+        // Even without content, the upstream has a last chunk to read.
+        Req::new("POST", "/200").chunked(),
+        Req::get("/200").body("{}"),
+    ] {
+        proxy.wait_for_reuse();
+        proxy.send(&request);
+        let connection = upstream.last_request().connection;
+
+        proxy.send(&Req::get("/200")).assert_unmarked(200);
+        assert_ne!(upstream.last_request().connection, connection);
+        upstream.wait_closed(connection);
+    }
+    assert_eq!(proxy.log_count(PAUSED), 0);
+}
+
+#[test]
 fn announced_closes_and_failures_of_other_kinds_do_not_pause_reuse() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
