@@ -62,7 +62,8 @@ pub enum IdempotencyStatus {
     Unknown,
     /// The upstream responded, but the outcome could not be stored before the response was sent.
     Unrecorded,
-    /// The store was unavailable and the request was forwarded without a claim.
+    /// The request was forwarded without a claim, for example because it has no key or its route
+    /// does not enforce. The client gets this value only if the store was unavailable.
     Unprotected,
     /// The upstream's response has released the claim, for example because its status is in
     /// `outcome.release`. The key can be used again.

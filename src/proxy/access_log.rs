@@ -280,7 +280,7 @@ impl AccessLog {
     pub(crate) fn record_response(&mut self, status: StatusCode) {
         self.status = Some(status);
 
-        let answer = self.answer(self.status);
+        let answer = self.answer();
         let overhead = self.timings.overhead(self.started.elapsed());
         self.route_metrics.record_answer(&answer, overhead);
     }
@@ -293,9 +293,8 @@ impl AccessLog {
         self.bytes = self.bytes.saturating_add(bytes as u64);
     }
 
-    /// Classifies the request. `status` is that of its response, if it has one.
-    pub(super) fn answer(&self, status: Option<StatusCode>) -> Answer {
-        if status.is_none() || self.is_abandoned {
+    fn answer(&self) -> Answer {
+        if self.status.is_none() || self.is_abandoned {
             return Answer {
                 client_closed: self.client_closed,
                 ..Answer::default()
@@ -310,7 +309,7 @@ impl AccessLog {
             None => IdempotencyStatus::Unprotected,
         };
         Answer {
-            status,
+            status: self.status,
             outcome: Some(outcome),
             problem: self.problem,
             cause: self.cause,
@@ -360,7 +359,7 @@ impl AccessLog {
 impl Drop for AccessLog {
     fn drop(&mut self) {
         let total = self.started.elapsed();
-        let answer = self.answer(self.status);
+        let answer = self.answer();
 
         // If the client has disconnected before `record_response`, the request is not counted yet.
         if self.status.is_none() {

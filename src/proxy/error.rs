@@ -126,7 +126,33 @@ impl ProxyError {
 
         let request = &context.inbound.parts;
         let problem = self.to_problem(&route.policy, &request.headers);
+        if self.counts_as_rejected() {
+            let observations = context.config.observations(route);
+            observations.record_rejected(problem.kind);
+        }
+
         problem_reply(problem, &context.config, request, upload, access)
+    }
+
+    /// Returns whether the report counts the request as rejected. Cancellations have their own
+    /// count, and a forwarded request is counted when its execution ends.
+    fn counts_as_rejected(&self) -> bool {
+        match self {
+            Self::Rejected {
+                rejection: Rejection::Cancelled,
+                ..
+            }
+            | Self::ClientDisconnected { .. }
+            | Self::StillRunning
+            | Self::NoResponse(_)
+            | Self::ResponseTruncated { .. } => false,
+            Self::Rejected { .. }
+            | Self::Protocol(_)
+            | Self::Settling { .. }
+            | Self::LoggedOut(_)
+            | Self::AuthorizationFailed(_)
+            | Self::AuthorizationTimedOut => true,
+        }
     }
 
     fn rejection(&self) -> Option<&Rejection> {

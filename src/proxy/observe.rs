@@ -1,6 +1,6 @@
 //! Counts what traffic shows. The module `report` decides what the counts mean.
 //!
-//! Nothing here returns a value that a request acts on, and an execution is handed over only after
+//! Nothing here returns a value that a request acts on, and an execution is examined only after
 //! the store's write. An observation therefore cannot change an outcome.
 
 mod duplicates;

@@ -199,8 +199,6 @@ pub(crate) async fn respond(
             let upload = Resumed::new(buffered, upload).boxed_unsync();
             let ForwardResult { response, .. } =
                 passthrough::forward(&mut context, upload, upgrade, access).await;
-            let answer = access.answer(Some(response.status()));
-            context.config.observations(&route).record_answer(&answer);
             return response;
         }
     };
@@ -215,9 +213,6 @@ pub(crate) async fn respond(
     if needs_idempotency_status && !is_keyless {
         add_idempotency_status(&mut reply, &context.inbound.parts, access);
     }
-
-    let answer = access.answer(Some(reply.response.status()));
-    context.config.observations(&route).record_answer(&answer);
     reply.response
 }
 

@@ -51,7 +51,7 @@ impl Instance<'_> {
             executed: observations.executed(),
             server_errors: metrics.count(RouteEvent::StoredServerError),
             replayed: metrics.requests(IdempotencyStatus::Replayed),
-            released: metrics.requests(IdempotencyStatus::Released),
+            released: observations.released(),
             unknown: metrics.unknown.total(),
             cancelled: metrics.requests(IdempotencyStatus::Cancelled),
             rejected: by_name(&counts.rejected),

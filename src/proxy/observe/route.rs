@@ -33,9 +33,10 @@ pub(crate) const DUPLICATE_REMEDY: &str = "if credentials change between attempt
 /// The observations of one route in one mode, apart from those that its metrics already count.
 #[derive(Debug, Default)]
 pub(crate) struct RouteObservations {
-    /// These two are outside `state`, so that an ordinary request takes no lock.
+    /// These three are outside `state`, so that an ordinary request takes no lock.
     without_key: AtomicU64,
     executed: AtomicU64,
+    released: AtomicU64,
     state: Mutex<RouteCounts>,
     /// The requests that shadow mode has evaluated, and those that it has skipped for some cause.
     pub(crate) evaluations: Counters<Result<(), Cause>>,
@@ -71,28 +72,16 @@ impl RouteObservations {
         self.state.lock().unprotected_methods.add(method.as_str());
     }
 
-    /// Counts `answer` as executed or rejected, unless the report finds it in the route's metrics.
-    pub(crate) fn record_answer(&self, answer: &Answer) {
-        use IdempotencyStatus::*;
+    pub(crate) fn record_executed(&self) {
+        self.executed.fetch_add(1, Relaxed);
+    }
 
-        // The outcome of a refused repeat describes the first request, and not this one.
-        match answer.outcome {
-            Some(Executed) if !answer.repeat => {
-                // The execution counts the upstream's 5xx, which may also arrive after the answer.
-                if answer.problem.is_some() || !answer.is_server_error() {
-                    self.executed.fetch_add(1, Relaxed);
-                }
-            }
-            Some(Unknown) if !answer.repeat => {}
-            Some(Replayed | Released | Cancelled) | None => {}
-            Some(
-                Executed | Unknown | InProgress | Mismatch | Unrecorded | Unprotected | NotExecuted,
-            ) => {
-                if let Some(problem) = answer.problem {
-                    *self.state.lock().rejected.entry(problem).or_default() += 1;
-                }
-            }
-        }
+    pub(crate) fn record_released(&self) {
+        self.released.fetch_add(1, Relaxed);
+    }
+
+    pub(crate) fn record_rejected(&self, problem: ProblemType) {
+        *self.state.lock().rejected.entry(problem).or_default() += 1;
     }
 
     /// Counts an answer that is in no access line, because the client had left or had its status.
@@ -195,6 +184,10 @@ impl RouteObservations {
 
     pub(crate) fn executed(&self) -> u64 {
         self.executed.load(Relaxed)
+    }
+
+    pub(crate) fn released(&self) -> u64 {
+        self.released.load(Relaxed)
     }
 
     pub(crate) fn counts(&self) -> RouteCounts {

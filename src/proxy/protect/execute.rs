@@ -283,7 +283,7 @@ impl Execution {
         } = self.classify(&result);
         self.start_verification(&result, &disposition, effect, release_verification);
         self.warn_of_unmarked_503(&result, &disposition);
-        self.count_server_error(&disposition);
+        self.count_response(&result, &disposition);
         self.omit_response_if_short_of_space(&mut disposition);
         self.log_classification(&result, &disposition);
         self.assert_may_finish(&result, &disposition, &recipient);
@@ -472,15 +472,22 @@ impl Execution {
         }
     }
 
-    /// Counts a 5xx that completes the claim. This does not depend on the first write, because a
-    /// write that fails is retried in the background.
-    fn count_server_error(&self, disposition: &Disposition) {
-        if let Disposition::Complete(response) = disposition
-            && response
-                .status
-                .is_some_and(|status| status.is_server_error())
-        {
-            self.metrics().record(RouteEvent::StoredServerError);
+    /// Counts the upstream's response, whether or not a client still waits for it. This does not
+    /// depend on the first write, because a write that fails is retried in the background.
+    fn count_response(&self, result: &UpstreamResult, disposition: &Disposition) {
+        let Some(head) = result.head() else {
+            return;
+        };
+
+        let observations = self.config.observations(&self.route);
+        match disposition {
+            Disposition::Complete(_) if head.status.is_server_error() => {
+                self.metrics().record(RouteEvent::StoredServerError);
+            }
+            Disposition::Complete(_) => observations.record_executed(),
+            Disposition::Release => observations.record_released(),
+            // The claim counts its unknown outcome, which can also arise without a response.
+            Disposition::Unknown { .. } => {}
         }
     }
 

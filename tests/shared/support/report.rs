@@ -67,6 +67,15 @@ pub fn wait_for_recent(proxy: &Proxy, name: &str, expected: &[&str]) {
     });
 }
 
+/// Waits until the enforcing route `name` has exactly the `expected` totals, such as
+/// `2 executed, 1 replayed`.
+pub fn wait_for_totals(proxy: &Proxy, name: &str, expected: &str) {
+    let expected = format!("{name} (enforce): {expected}");
+    proxy.wait_until(&format!("the report has the line {expected:?}"), || {
+        report(proxy, &[]).lines().any(|line| line == expected)
+    });
+}
+
 /// Waits until the report has exactly the `expected` findings, and returns them. Each is written as
 /// `SEVERITY PARTY KIND`, without a party that is null, and with `ended` for a note that has ended.
 pub fn wait_for_findings(proxy: &Proxy, expected: &[&str]) -> Value {

@@ -1,4 +1,4 @@
-//! A failure of the API counts once, even if its HTTP/2 client has given up.
+//! A success or failure of the API counts once, even if its HTTP/2 client has given up.
 
 use std::{
     sync::{
@@ -13,7 +13,7 @@ use crate::support::{
     h2_client::{H2Client, H2Stream},
     metrics::Scrape,
     proxy::Proxy,
-    report::{failing_kinds, fetch, wait_for_findings, wait_for_recent},
+    report::{failing_kinds, fetch, wait_for_findings, wait_for_recent, wait_for_totals},
     sync::Latch,
     upstream::{Exchange, Script, Upstream},
 };
@@ -146,6 +146,23 @@ fn upload_and_waits_are_no_part_of_a_lookup() {
     }
     assert_eq!(failures(&proxy), 0.0);
     latch.open();
+}
+
+#[test]
+fn success_counts_as_executed() {
+    let latch = Latch::new();
+    let upstream = Upstream::start(held(&latch, |exchange| exchange.respond(201, &[], b"")));
+    let proxy = Proxy::builder(&upstream).route(&route("pay", "")).start();
+    let mut client = H2Client::connect(proxy.address());
+
+    let payments = start_five(&mut client);
+    latch.wait_for_waiters(5);
+    give_up(payments);
+    wait_for_recent(&proxy, "pay", &["5 abandoned"]);
+    latch.open();
+
+    wait_for_totals(&proxy, "pay", "5 executed");
+    assert_eq!(upstream.executions_total(), 5);
 }
 
 #[test]

@@ -5,11 +5,11 @@ use serde_json::{Value, json};
 use crate::{
     idempotency::transfers::{BY_STAMP, Transfers, transfer},
     support::{
-        client::Req,
+        client::{Req, parallel},
         keys,
         metrics::Scrape,
         proxy::{Proxy, log_field, run_cli},
-        report::{self, failing_kinds, kinds, route, wait_for_findings},
+        report::{self, failing_kinds, kinds, route, wait_for_findings, wait_for_totals},
         scripts::execute_and_wait,
         shadow::{PAY, send_and_count},
         sync::Latch,
@@ -91,7 +91,7 @@ fn outage_counts_as_neither_executed_nor_replayed() {
 
     let expected = json!({
         "executed": 0, "replayed": 0, "released": 3, "unknown": 2, "cancelled": 0, "without_key": 1,
-        "server_errors": 0, "rejected": { "outcome-unknown": 4, "upstream-unreachable": 1 }
+        "server_errors": 0, "rejected": { "outcome-unknown": 4 }
     });
     assert_eq!(route(&proxy, "_defaults")["requests"], expected);
 }
@@ -153,22 +153,31 @@ fn server_errors_and_their_replays_are_a_warning_that_passes_the_check() {
 }
 
 #[test]
-fn server_error_that_arrives_after_the_timeout_is_counted() {
-    let latch = Latch::new();
-    let upstream = Upstream::start(execute_and_wait(&latch, 500, "late"));
-    let proxy = Proxy::builder(&upstream)
-        .defaults("response_timeout = '1s'")
-        .start();
-    proxy
-        .send(&Req::pay("k"))
-        .assert_problem(504, "outcome-unknown", "in-progress");
+fn response_that_arrives_after_the_timeout_is_counted_once() {
+    for (status, total) in [
+        (201, "10 executed"),
+        (401, "10 released"),
+        (500, "10 with a stored server error"),
+        (502, "10 unknown"),
+    ] {
+        let latch = Latch::new();
+        let upstream = Upstream::start(execute_and_wait(&latch, status, "late"));
+        let proxy = Proxy::builder(&upstream)
+            .defaults("response_timeout = '1s'")
+            .start();
+        parallel(10, |key| {
+            proxy.send(&Req::pay(&key.to_string())).assert_problem(
+                504,
+                "outcome-unknown",
+                "in-progress",
+            );
+        });
 
-    latch.open();
+        latch.open();
 
-    proxy.wait_until("the error is counted", || {
-        route(&proxy, "_defaults")["requests"]["server_errors"] == 1
-    });
-    assert_eq!(upstream.executions_total(), 1);
+        wait_for_totals(&proxy, "_defaults", total);
+        assert_eq!(upstream.executions_total(), 10);
+    }
 }
 
 #[test]
