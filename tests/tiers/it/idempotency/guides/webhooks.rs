@@ -6,6 +6,7 @@ use std::io::Write as _;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use flate2::{Compression, write::GzEncoder};
 use hmac::{Hmac, KeyInit as _, Mac as _};
+use serde_json::json;
 use sha2::Sha256;
 
 use crate::support::{
@@ -86,7 +87,9 @@ impl Sender {
         let request = Req::post(&self.path()).header(name, &signature).body(body);
         match self {
             Self::Stripe => request,
-            Self::GitHub => request.header("X-GitHub-Delivery", id),
+            Self::GitHub => request
+                .header("X-GitHub-Delivery", id)
+                .header("X-GitHub-Hook-ID", "1"),
             Self::Standard => request
                 .header("webhook-id", id)
                 .header("webhook-timestamp", &time),
@@ -273,6 +276,40 @@ fn retrying_route_does_not_replace_an_unknown_outcome_of_another_route() {
         .send(&held)
         .assert_problem(409, "outcome-unknown", "unknown");
     assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
+fn stripe_event_is_handled_after_its_copy_in_another_version_was_ignored() {
+    let upstream = Upstream::start(answer(&[], "ignored"));
+    let proxy = Proxy::builder(&upstream).route(&recipe("stripe")).start();
+    let deliver = |id: &str, version: Option<&str>| {
+        let event = json!({ "id": id, "api_version": version });
+        proxy.send(&Req::post("/webhooks/stripe").body(event.to_string()))
+    };
+
+    deliver("evt_1", Some("2025-03-31")).assert_executed(200);
+    upstream.set_script(Script::pay());
+
+    for status in ["executed", "replayed"] {
+        deliver("evt_1", Some("2024-06-20")).assert_marked(201, status);
+        deliver("evt_2", None).assert_marked(201, status);
+    }
+    assert_eq!(upstream.executions_total(), 2);
+}
+
+#[test]
+fn each_github_app_handles_a_shared_delivery_once() {
+    let (upstream, proxy) = Sender::GitHub.start();
+    let delivery = Sender::GitHub.delivery(1).without("X-GitHub-Hook-ID");
+
+    for status in ["executed", "replayed"] {
+        for app in ["1", "2"] {
+            proxy
+                .send(&delivery.clone().header("X-GitHub-Hook-ID", app))
+                .assert_marked(201, status);
+        }
+    }
+    assert_eq!(upstream.executions_total(), 2);
 }
 
 /// Starts a proxy with the Stripe recipe on `/a` and on `/b/{id}`.
@@ -584,6 +621,33 @@ fn alipay_event_does_not_run_again_with_the_next_field_in_its_id() {
         .send(&form("alipay", "notify_id=n1%26notify_time%3D1"))
         .assert_problem(400, "key-invalid", "not-executed");
     assert_eq!(upstream.executions_total(), 1);
+}
+
+/// Each forgery has the signature of the real body, because Twilio signs the sorted names and values
+/// without any separator.
+#[test]
+fn twilio_event_does_not_run_again_with_its_fields_divided_differently() {
+    let id = "MessageSid=SM0123456789abcdef0123456789abcde";
+
+    for (path, real, forgeries) in [
+        ("twilio/messages", "f&To=1", ["fTo1", "&fTo=1"]),
+        (
+            "twilio",
+            "f&MessageStatus=sent&To=1",
+            ["f&MessageStatus=sentTo1", "f&MessageStatus=sen&tTo=1"],
+        ),
+    ] {
+        let upstream = Upstream::payments();
+        let proxy = Proxy::builder(&upstream).route(&recipe("twilio")).start();
+        let deliver = |rest| proxy.send(&form(path, &format!("{id}{rest}")));
+
+        deliver(real).assert_executed(201);
+        deliver(real).assert_replayed(201);
+        for forgery in forgeries {
+            deliver(forgery).assert_problem(400, "key-invalid", "not-executed");
+        }
+        assert_eq!(upstream.executions_total(), 1);
+    }
 }
 
 #[test]
