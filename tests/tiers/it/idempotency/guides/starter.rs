@@ -7,7 +7,9 @@ use crate::support::{
     encryption::write_key_files,
     page::{enforcing, starter},
     proxy::{Proxy, run_cli_in},
+    repo::read_repo_file,
     report::wait_for_recent,
+    sync::Latch,
     upstream::{Script, Upstream},
 };
 
@@ -89,6 +91,39 @@ fn login_with_a_key_is_forwarded_without_a_lookup() {
             proxy.send(&Req::post(path).key("k")).assert_unmarked(201);
         }
         assert_eq!(api.requests().len(), 2);
+    }
+}
+
+#[test]
+fn only_payments_have_the_timeout_of_the_upstream() {
+    for (file, payments) in [
+        (starter(), "/api/payments"),
+        (enforcing(&starter()), "/api/payments"),
+        (read_repo_file("config/forms.toml"), "/checkout/preview/"),
+    ] {
+        let latch = Latch::new();
+        let script_latch = latch.clone();
+        let api = Upstream::start(Script::on_request(move |exchange| {
+            if !["/health", "/me"].contains(&exchange.request.target.as_str()) {
+                exchange.execute();
+                script_latch.wait();
+            }
+            exchange.respond(200, &[], br#"{"id": 1}"#);
+        }));
+        let file = file.replace("[upstream]\n", "[upstream]\nresponse_timeout = '2s'\n");
+        let proxy = Proxy::with_printed_file(&api.url(), &file);
+
+        let exports = ["GET", "POST", "PUT", "PATCH", "DELETE"]
+            .map(|method| Req::new(method, "/export").begin(proxy.address()));
+        latch.wait_for_waiters(5);
+
+        // The exports started first, so they have also exceeded the payment's timeout.
+        let payment = proxy.send(&Req::post(payments).auth("a").key("k"));
+        assert_eq!(payment.status, 504);
+        latch.open();
+
+        assert_eq!(exports.map(|mut export| export.response().status), [200; 5]);
+        assert_eq!(api.executions_total(), 6);
     }
 }
 
