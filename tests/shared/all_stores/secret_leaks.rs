@@ -5,10 +5,10 @@ use std::{fs, path::Path, process::Command};
 
 use crate::support::{
     backend::{Backend, each_durable_store},
-    client::{HOST, Req, Response},
+    client::{HOST, Req},
     encryption::CANARY_KEY,
     http1::{DEADLINE, find},
-    proxy::{ADMIN_TOKEN, ProxyBuilder, binary, run_command},
+    proxy::{ADMIN_TOKEN, Proxy, ProxyBuilder, binary, run_command},
     upstream::{Script, Upstream},
 };
 
@@ -42,22 +42,13 @@ const BODY_0: &str = "{\"card\":\"canary-body-0\"}";
 fn upstream() -> Upstream {
     Upstream::start(Script::on_request(|exchange| {
         exchange.execute();
-        let target = exchange.request.target.clone();
-        if target.ends_with('7') {
+
+        let cookie = [("Set-Cookie", "sid=canary-set-cookie")];
+        match exchange.request.target.chars().last() {
             // A 502 makes the outcome unknown, and the response is stored for the operator.
-            exchange.respond(
-                502,
-                &[("Set-Cookie", "sid=canary-set-cookie")],
-                b"canary-response",
-            );
-        } else if target.ends_with('9') {
-            exchange.close();
-        } else {
-            exchange.respond(
-                201,
-                &[("Set-Cookie", "sid=canary-set-cookie")],
-                b"canary-response",
-            );
+            Some('7') => exchange.respond(502, &cookie, b"canary-response"),
+            Some('9') => exchange.close(),
+            _ => exchange.respond(201, &cookie, b"canary-response"),
         }
     }))
 }
@@ -69,18 +60,39 @@ fn canaries_in(bytes: &[u8]) -> Vec<&'static str> {
         .collect()
 }
 
-/// Returns the path and contents of every file under `folder`, except those named `skip`.
-fn read_files(folder: &Path, skip: &str) -> Vec<(String, Vec<u8>)> {
+/// Returns the contents of every file under `folder`, except for oncegate's configuration.
+fn read_files(folder: &Path) -> Vec<Vec<u8>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(folder).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
-            files.extend(read_files(&path, skip));
-        } else if !path.ends_with(skip) {
-            files.push((path.display().to_string(), fs::read(&path).unwrap()));
+            files.extend(read_files(&path));
+        } else if !path.ends_with("oncegate.toml") {
+            files.push(fs::read(&path).unwrap());
         }
     }
     files
+}
+
+/// Returns the contents of the store's files. This stops a proxy with an embedded store.
+fn store_files(backend: &Backend, proxy: &mut Proxy) -> Vec<Vec<u8>> {
+    match backend {
+        // The write-ahead log has every version of every row.
+        Backend::Postgres(postgres) => read_files(&postgres.dir().join("data/pg_wal")),
+        Backend::Redis(redis) => {
+            // Compression would hide canaries from a byte search.
+            redis.command(&["CONFIG", "SET", "rdbcompression", "no"]);
+            assert_eq!(redis.command(&["SAVE"]), "+OK\r\n");
+
+            let folder = redis.command(&["CONFIG", "GET", "dir"]);
+            read_files(Path::new(folder.lines().last().unwrap()))
+        }
+        Backend::Embedded | Backend::Memory => {
+            proxy.sigterm();
+            assert_eq!(proxy.wait_exit(DEADLINE), 0);
+            read_files(proxy.config.dir())
+        }
+    }
 }
 
 /// Returns the record ID and fingerprint that an attacker without the hash key would compute for
@@ -92,6 +104,7 @@ fn unkeyed_hashes(builder: &ProxyBuilder) -> [Vec<u8>; 2] {
         .set("store", "hash_key = \"\"");
     let file = builder.dir().join("guess.toml");
     fs::write(&file, builder.toml()).unwrap();
+
     let arguments = [
         "explain",
         "--config",
@@ -107,6 +120,7 @@ fn unkeyed_hashes(builder: &ProxyBuilder) -> [Vec<u8>; 2] {
         "Cookie: sid=canary-cookie".to_owned(),
         "Idempotency-Key: canary-key-0".to_owned(),
     ];
+
     let mut command = Command::new(binary());
     command
         .args(arguments)
@@ -120,11 +134,45 @@ fn unkeyed_hashes(builder: &ProxyBuilder) -> [Vec<u8>; 2] {
             .lines()
             .find(|line| line.starts_with(name))
             .unwrap_or_else(|| panic!("{report}"));
-        let hex = line.split_whitespace().last().unwrap();
-        (0..32)
-            .map(|at| u8::from_str_radix(&hex[2 * at..2 * at + 2], 16).unwrap())
-            .collect()
+        hex::decode(line.split_whitespace().last().unwrap()).unwrap()
     })
+}
+
+fn assert_admin_api_leaks_nothing(proxy: &Proxy, keep_path: bool) {
+    for path in [
+        "/livez",
+        "/readyz",
+        "/metrics",
+        "/records?state=unknown",
+        "/records?limit=500",
+        "/report",
+        "/overview",
+        "/",
+    ] {
+        let response = Req::get(path).auth(ADMIN_TOKEN).send(proxy.admin());
+        assert!(response.status < 400, "{path}: {response:?}");
+
+        let shows_path = keep_path && path.starts_with("/records");
+        let shown = Vec::from_iter(shows_path.then_some("canary-path"));
+        assert_eq!(
+            canaries_in(&response.body),
+            shown,
+            "{path}: {}",
+            response.text()
+        );
+
+        let head = format!("{:?}", response.head);
+        assert!(!head.contains("canary"), "{path}: {head}");
+    }
+}
+
+fn assert_log_leaks_nothing(proxy: &Proxy) {
+    let log = proxy.log_text();
+    let lines = log.lines().count();
+    assert!(lines >= 2 * REQUESTS, "{lines} lines");
+
+    assert_eq!(canaries_in(log.as_bytes()), Vec::<&str>::new());
+    assert!(!log.contains(&CANARY_KEY[..40]), "{log}");
 }
 
 /// Sends the requests and asserts that neither the log nor the admin API leaks a canary. Returns
@@ -134,85 +182,32 @@ fn scan_for_leaks(backend: &Backend, key: &str, keep_path: bool) -> (Vec<&'stati
     let builder = backend
         .proxy(&upstream)
         .set("log", "level = \"debug\"")
-        .defaults(&format!("keep_path = {keep_path}"));
-    let builder = builder
+        .defaults(&format!("keep_path = {keep_path}"))
         .set("store", &format!("encryption_key = {key:?}"))
         .set("store", &format!("hash_key = {key:?}"));
     let mut proxy = builder.start();
+
     for number in 0..REQUESTS {
         proxy.send(&request(number));
         proxy.send(&request(number));
     }
     assert_eq!(upstream.executions_total(), REQUESTS);
-    for path in [
-        "/livez",
-        "/readyz",
-        "/metrics",
-        "/records?state=unknown",
-        "/records?limit=500",
-        "/",
-    ] {
-        let admin_request = Req::get(path).auth(ADMIN_TOKEN);
-        let Response { body, head, .. } = admin_request.send(proxy.admin());
-        let shown =
-            Vec::from_iter((keep_path && path.starts_with("/records")).then_some("canary-path"));
-        assert_eq!(
-            canaries_in(&body),
-            shown,
-            "{path}: {}",
-            String::from_utf8_lossy(&body)
-        );
-        assert!(!format!("{head:?}").contains("canary"), "{path}: {head:?}");
-    }
-    let files = match backend {
-        // The write-ahead log has every version of every row.
-        Backend::Postgres(postgres) => read_files(&postgres.dir().join("data/pg_wal"), "none"),
-        Backend::Redis(redis) => {
-            // Compression would hide canaries from a byte search.
-            redis.command(&["CONFIG", "SET", "rdbcompression", "no"]);
-            assert_eq!(redis.command(&["SAVE"]), "+OK\r\n");
-            let folder = redis.command(&["CONFIG", "GET", "dir"]);
-            let folder = folder.lines().last().unwrap().to_owned();
-            read_files(Path::new(&folder), "none")
-        }
-        Backend::Embedded | Backend::Memory => {
-            proxy.sigterm();
-            assert_eq!(proxy.wait_exit(DEADLINE), 0);
-            read_files(builder.dir(), "oncegate.toml")
-        }
-    };
+    assert_admin_api_leaks_nothing(&proxy, keep_path);
+
+    let files = store_files(backend, &mut proxy);
     assert!(
-        files.iter().any(|(_, bytes)| bytes.len() > REQUESTS * 100),
+        files.iter().any(|file| file.len() > REQUESTS * 100),
         "the store's files should contain the records"
     );
-    let log = proxy.log_text();
-    assert!(
-        log.lines().count() >= 2 * REQUESTS,
-        "{} lines",
-        log.lines().count()
-    );
-    assert_eq!(canaries_in(log.as_bytes()), Vec::<&str>::new());
-    assert!(!log.contains(&CANARY_KEY[..40]), "{log}");
-    let mut leaked: Vec<_> = files
-        .iter()
-        .flat_map(|(_, bytes)| canaries_in(bytes))
-        .collect();
-    leaked.sort_unstable();
-    leaked.dedup();
-    let hex = |bytes: &[u8]| {
-        bytes
-            .iter()
-            .map(|byte| format!("{byte:02x}"))
-            .collect::<String>()
-    };
-    let store_contains = |hash: &[u8]| {
-        files.iter().any(|(_, bytes)| {
-            find(bytes, hash).is_some() || find(bytes, hex(hash).as_bytes()).is_some()
-        })
-    };
-    let [record_id, fingerprint] = unkeyed_hashes(&builder);
-    assert_eq!(store_contains(&record_id), store_contains(&fingerprint));
-    (leaked, store_contains(&record_id))
+    assert_log_leaks_nothing(&proxy);
+
+    let stored = files.concat();
+    let [has_record_id, has_fingerprint] = unkeyed_hashes(&builder).map(|hash| {
+        find(&stored, &hash).is_some() || find(&stored, hex::encode(hash).as_bytes()).is_some()
+    });
+    assert_eq!(has_record_id, has_fingerprint);
+
+    (canaries_in(&stored), has_record_id)
 }
 
 fn with_encryption(backend: &Backend) {
