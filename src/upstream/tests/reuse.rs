@@ -252,7 +252,9 @@ async fn early_response_closes_connection() {
     let fixture = TcpFixture::new().await;
     let (connection, mut peer) = fixture.connect().await;
     let (_sender, unfinished_body) = channel_body();
-    let request = Request::post("/upload").body(unfinished_body).unwrap();
+    let request = Request::post("/upload")
+        .body(FourByteBody(unfinished_body).boxed_unsync())
+        .unwrap();
 
     let response = exchange(connection, request, &mut peer, OK_RESPONSE).await;
     assert_eq!(body_text(response).await, "ok");

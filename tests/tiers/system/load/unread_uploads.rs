@@ -66,11 +66,11 @@ fn early_response_is_stored() {
 }
 
 /// Starts an upstream that responds immediately and reads the body only once the latch opens.
-fn late_reading_upstream(size: usize) -> (Upstream, Latch) {
+fn late_reading_upstream(status: u16, size: usize) -> (Upstream, Latch) {
     let latch = Latch::new();
     let script_latch = latch.clone();
     let upstream = Upstream::start(Script::on_head(move |exchange| {
-        exchange.respond(202, &[], b"accepted");
+        exchange.respond(status, &[], b"accepted");
         script_latch.wait();
         exchange.read_body();
         if exchange.request.body.bytes.len() == size {
@@ -86,27 +86,29 @@ const LARGE: usize = 16 << 20;
 
 #[test]
 fn upload_continues_after_early_response() {
-    let (upstream, latch) = late_reading_upstream(LARGE);
-    let proxy = Proxy::builder(&upstream)
-        .defaults("max_request_body = \"32MiB\"")
-        .start();
-    let request = Req::pay("k1").body(vec![b'x'; LARGE]);
-    proxy.wait_for_reuse();
+    for status in [202, 303] {
+        let (upstream, latch) = late_reading_upstream(status, LARGE);
+        let proxy = Proxy::builder(&upstream)
+            .defaults("max_request_body = \"32MiB\"")
+            .start();
+        let request = Req::pay("k1").body(vec![b'x'; LARGE]);
+        proxy.wait_for_reuse();
 
-    proxy.send(&request).assert_executed(202);
-    let first = upstream.last_request().connection;
-    proxy.send(&request).assert_replayed(202);
+        proxy.send(&request).assert_executed(status);
+        let first = upstream.last_request().connection;
+        proxy.send(&request).assert_replayed(status);
 
-    latch.open();
-    upstream.wait_executions(1);
-    // The upstream may still be processing, so the connection stays open but is not reused.
-    proxy.send(&Req::pay("k2")).assert_executed(202);
-    assert!(upstream.last_request().connection != first && !upstream.is_closed(first));
+        latch.open();
+        upstream.wait_executions(1);
+        // The upstream may still be processing, so the connection stays open but is not reused.
+        proxy.send(&Req::pay("k2")).assert_executed(status);
+        assert!(upstream.last_request().connection != first && !upstream.is_closed(first));
+    }
 }
 
 #[test]
 fn shutdown_waits_for_upload_after_early_response() {
-    let (upstream, latch) = late_reading_upstream(LARGE);
+    let (upstream, latch) = late_reading_upstream(202, LARGE);
     let mut proxy = Proxy::builder(&upstream)
         .defaults("max_request_body = \"32MiB\"")
         .start();
