@@ -8,17 +8,34 @@ if_systemd_runs() {
     if [ -d /run/systemd/system ]; then "$@" || true; fi
 }
 
+# Runs `doctor` with the service's user, folder and variables.
+doctor() {
+    systemd-run --quiet --wait --pipe --collect -p User=oncegate -p WorkingDirectory=/var/lib/oncegate \
+        -p EnvironmentFile=-/etc/oncegate/environment \
+        /usr/bin/oncegate doctor --config /etc/oncegate/oncegate.toml </dev/null
+}
+
+restart_if_safe() {
+    # The service has to be configured before its first start, so only one that is already running is started again.
+    systemctl --quiet is-active oncegate.service || return 0
+
+    if ! findings=$(doctor 2>&1); then
+        printf '%s\n' "$findings" \
+            "oncegate was not restarted, because 'oncegate doctor' failed. The previous version is still running." \
+            "Correct the problem above, and run 'systemctl restart oncegate'." >&2
+    elif command -v deb-systemd-invoke >/dev/null; then
+        deb-systemd-invoke try-restart oncegate.service
+    else
+        systemctl try-restart oncegate.service
+    fi
+}
+
 after_install() {
     getent group oncegate >/dev/null || groupadd --system oncegate
     getent passwd oncegate >/dev/null ||
         useradd --system --gid oncegate --home-dir /var/lib/oncegate --no-create-home --shell /sbin/nologin oncegate
     if_systemd_runs systemctl daemon-reload
-    # The service has to be configured before its first start, so only one that is already running is started again.
-    if command -v deb-systemd-invoke >/dev/null; then
-        if_systemd_runs deb-systemd-invoke try-restart oncegate.service
-    else
-        if_systemd_runs systemctl try-restart oncegate.service
-    fi
+    if_systemd_runs restart_if_safe
 }
 
 before_removal() {
