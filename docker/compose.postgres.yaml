@@ -18,6 +18,7 @@ services:
     volumes: ["./config:/etc/oncegate:ro", "token:/var/lib/oncegate"]
     networks: [api, store]
     depends_on: [api, postgres]
+    init: true
     stop_grace_period: 30s
   # The default settings are durable. oncegate creates its schema on its first start.
   postgres:

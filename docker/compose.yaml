@@ -16,6 +16,7 @@ services:
     volumes: ["./config:/etc/oncegate:ro", "token:/var/lib/oncegate"]
     networks: [api, store]
     depends_on: [api, redis]
+    init: true
     stop_grace_period: 30s    # Running payments can finish.
   redis:                      # Snapshots are off, because a failed one blocks new keys.
     image: redis:7.2-bookworm
