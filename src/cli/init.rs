@@ -19,8 +19,9 @@ const SERVICES: &str = include_str!("init/services.yaml");
 const SERVER_COMMENT: &str = include_str!("init/server.toml");
 
 const GITIGNORE: &str = "\
-# The keys, the admin token and the store must stay out of version control.
+# Keys, passwords, the admin token and the store must stay out of version control.
 *.key
+*-password
 oncegate.token
 *.db
 *.db-*

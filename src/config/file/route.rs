@@ -146,7 +146,7 @@ pub(in crate::config) struct Rules {
     #[schemars(extend("default" = 422))]
     pub(in crate::config) mismatch_status: Located<MismatchStatus>,
     /// Status that replaces every 409 that oncegate itself sends, apart from `mismatch_status`:
-    /// 409, or 504 for clients that take a 409 to mean that the operation failed.
+    /// 409, or 504 for clients that read a 409 as a failure or as a success.
     #[schemars(extend("default" = 409))]
     pub(in crate::config) conflict_status: Located<ConflictStatus>,
     /// Maximum body size of a protected request. A larger request gets 413.
