@@ -34,7 +34,7 @@ jobs:
       - uses: Swatinem/rust-cache@6323deb102c322ba6fcbdcafc7e3dddab59af2b6 # v2.9.2
         with:
           key: ${{ strategy.job-index }}
-      - name: Install micromamba, which installs Compose and Traefik
+      - name: Install micromamba, which installs Compose, nginx and Traefik
         if: contains(matrix.command, 'docker')
         uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
         with:

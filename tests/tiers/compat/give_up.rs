@@ -8,6 +8,7 @@ use uuid::Uuid;
 
 use crate::{
     clients::Client,
+    reverse_proxies::socket_location,
     server::Server,
     support::{
         client::Req,
@@ -84,8 +85,7 @@ impl Deployment {
             .start();
 
         let port = ReservedPort::new();
-        let location =
-            read_repo_file("docs/examples/nginx-socket.conf").replace("/run/oncegate", &dir);
+        let location = socket_location(dir.as_ref());
         let site = format!(
             "log_format keys '$http_idempotency_key $status';
             server {{

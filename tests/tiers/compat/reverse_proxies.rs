@@ -11,9 +11,10 @@ use crate::{
         example_api::start_example_api,
         forms_guide,
         http1::Address,
+        page::Page,
         port::ReservedPort,
         proxy::{Proxy, ProxyBuilder},
-        repo::{code_blocks, read_repo_file},
+        repo::{code_blocks, inline_code, read_repo_file},
         tls::{TestCa, TlsClient},
         upstream::{BlackHole, Script, Upstream},
     },
@@ -21,6 +22,20 @@ use crate::{
 };
 
 const GUIDE: &str = "docs/guides/reverse-proxies.md";
+
+/// Returns a location that follows the systemd guide, for oncegate's socket in `dir`.
+pub(crate) fn socket_location(dir: &Path) -> String {
+    let guide = Page::guide("systemd").section("Listen on a Unix socket");
+    let address = inline_code(&guide.text)
+        .find(|code| code.starts_with("unix:"))
+        .unwrap()
+        .replace("/run/oncegate", dir.to_str().unwrap());
+
+    let recipe = Page::guide("docker-proxies").section("Headers for nginx");
+    let headers = recipe.blocks().next().unwrap().text;
+
+    format!("location / {{ proxy_pass http://{address}; {headers} }}")
+}
 
 pub(crate) struct ReverseProxy {
     _server: Server,
@@ -345,6 +360,23 @@ fn nginx_recipe_releases_the_key_at_its_own_limit() {
 }
 
 #[test]
+fn nginx_recipes_apply_access_rules_to_the_clients_address() {
+    for file in ["config/nginx/nginx.conf", "config/nginx/nginx-fastcgi.conf"] {
+        let nginx = ReverseProxy::start(|dir, address| {
+            let site = read_repo_file(file).replace("127.0.0.1:9000", &address.to_string());
+            tools::nginx(dir, &format!("allow 127.0.0.1; deny all;\n{site}"))
+        });
+        let proxy = nginx
+            .oncegate()
+            .set("server", "trusted_proxies = ['127.0.0.1/32']")
+            .start();
+
+        let stranger = Req::get("/").header("x-forwarded-for", "127.0.0.1, 203.0.113.7");
+        assert_eq!(proxy.send(&stranger).status, 403, "{file}");
+    }
+}
+
+#[test]
 fn envoy_recipe_releases_the_key_only_if_it_cannot_connect() {
     let application = application();
     application.stop();
@@ -481,9 +513,7 @@ fn nginx_in_front_of_the_socket_keeps_the_host_that_a_route_matches() {
         .route("name = 'pay'\npath = '/pay'\nhost = 'shop.test'\nmode = 'enforce'")
         .start();
 
-    let location = read_repo_file("docs/examples/nginx-socket.conf")
-        .replace("unix:/run/oncegate/oncegate.sock", &socket);
-    let nginx = ReverseProxy::nginx_location(&location);
+    let nginx = ReverseProxy::nginx_location(&socket_location(sockets.path()));
 
     let front = Address::Tcp(nginx.port.address);
     let payment = Req::pay("k").host("shop.test");

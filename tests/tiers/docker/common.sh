@@ -89,6 +89,7 @@ expect_console() {
 
 # start_visitor URL: keeps loading the page in the background, until stop_visitor.
 start_visitor() {
+    visited_page=$1
     : >"$folder/visits"
     while :; do
         status_at "$1" -w '%{http_code}\n' || true
@@ -169,7 +170,8 @@ create_project() {
 
     sed -i '/^\[defaults\]/,/^\[store\]/c [store]' "$config"
     sed -n '/^\[\[route\]\]/,$p' docker/config/oncegate.toml >>"$config"
-    sed -i s/:9181:9181/:8080:9181/ "$1/oncegate/services.yaml"
+    sed -i 's/:9181:9181/:8080:9181/; s/[^ ]*:VERSION/oncegate/; s/# pull_policy/pull_policy/' \
+        "$1/oncegate/services.yaml"
 
     cat >"$1/compose.yaml" <<END
 include: [oncegate/services.yaml]

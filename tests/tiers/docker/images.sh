@@ -68,7 +68,7 @@ import_runtime_base() {
 import_redis() {
     local root=$folder/root
     mkdir -p "$root/data" "$root/tmp"
-    copy_with_libraries "$root" /usr/bin/redis-server /usr/bin/redis-cli
+    copy_with_libraries "$root" /usr/bin/redis-server /usr/bin/redis-cli /bin/{sh,cp,date,mv}
     import "$(name_of redis)" "$root" --change 'WORKDIR /data' --change 'VOLUME /data' --change 'ENV PATH=/usr/bin:/bin'
 }
 
@@ -84,13 +84,28 @@ import_python() {
     import "$(name_of python)" "$root" --change 'ENV PATH=/usr/bin:/bin'
 }
 
+# Debian's nginx is too old for the recipe for Compose.
+nginx_version=1.29.7
+installed_nginx=$repository/target/nginx-$nginx_version
+
+require_nginx() {
+    [[ ! -x $installed_nginx/sbin/nginx ]] || return 0
+
+    has micromamba || fail "install micromamba, which installs nginx"
+    rm -rf -- "$installed_nginx"
+    conda_install "$installed_nginx" "nginx=$nginx_version" openssl=3 pcre2=10
+}
+
+# import_nginx NAME FILE
 import_nginx() {
     local root=$folder/root
-    mkdir -p "$root"/{etc,run,var/lib/nginx,var/log/nginx}
-    copy_with_libraries "$root" /usr/sbin/nginx
+    mkdir -p "$root"/{etc,run,var/{lib,log,run,tmp}/nginx}
+    copy_with_libraries "$root" "$2" /bin/sh
+    printf '#!/bin/sh\nexec "%s" -p / "$@"\n' "$2" | install -m 755 /dev/stdin "$root/bin/nginx"
+
     echo 'nobody:x:65534:65534::/:' >"$root/etc/passwd"
-    echo 'nogroup:x:65534:' >"$root/etc/group"
-    import nginx:1 "$root" --change 'CMD ["/usr/sbin/nginx", "-g", "daemon off;"]'
+    printf '%s:x:65534:\n' nobody nogroup >"$root/etc/group"
+    import "$1" "$root" --change 'ENV PATH=/bin' --change 'CMD ["nginx", "-g", "daemon off;"]'
 }
 
 # import_program NAME FILE: builds an image that has that program.

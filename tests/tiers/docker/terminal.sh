@@ -118,3 +118,6 @@ edit() {
     done
     echo "$text" >"$file"
 }
+
+# replace FILE OLD NEW
+replace() { edit "$1" "-$2"$'\n+'"${3//$'\n'/$'\n+'}"; }

@@ -28,12 +28,15 @@ run_tests() {
     # These follow one project, so each continues where the previous one has ended.
     check "oncegate starts beside a running project" started_beside
     check "the private test shows each mistake" mistakes_shown
-    check "the project switches and enforces, while no visit fails" adopted
+    check "the project switches and enforces, and only nginx's restart interrupts it" adopted
+    check "nginx's access rules, mirror, paths and WebSocket work as before" survey_unchanged
     check "only the reader and the container can read the secrets" secrets_stay_private
     check "the cron lines are silent until there is a problem" cron_lines
     check "a checkout keeps the keys, and cron reports an undone edit of the proxy" checked_out
     check "the routine tasks start in a new shell" new_shell
     check "the site stays up when an image cannot be pulled" failed_pull
+    check "the site stays up when a deploy finds a typo" deployed_with_a_typo
+    check "the site stays up when a reload finds a wrong port" reloaded_with_a_wrong_port
     check "a deploy of gunicorn leaves no unknown outcome" gunicorn_deployed
     check "an upgrade runs the new image, once doctor passes" upgraded
     check "records survive a new password" password_rotated
@@ -43,7 +46,7 @@ run_tests() {
     check "repeated steps overwrite no secret and no edit" steps_repeated
     check "the project removes oncegate" removed
     check "an existing oncegate moves into the project with its records" moved_in
-    check "a backup is restored, and overwrites nothing" restored
+    check "two backups are restored in turn, and overwrite nothing" restored
     quietly enter 'docker compose down --timeout 0'
 
     check "the steps in compose.postgres.yaml can be repeated" postgres_steps
@@ -83,7 +86,8 @@ run_proxy_tests() {
     trap report_failure EXIT
     prepare_sites
 
-    check "PHP-FPM: the site adopts oncegate, and stays up" php_adopted
+    check "PHP-FPM: the site adopts oncegate" php_adopted
+    check "PHP-FPM: the access rules and the mirror work as before" survey_unchanged
     check "PHP-FPM: the client's address and scheme are intact" php_variables
     check "PHP-FPM: a deploy of either service leaves no unknown outcome" php_deployed
     check "PHP-FPM: a payment that reached PHP is never called not executed" php_failed

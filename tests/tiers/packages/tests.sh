@@ -9,11 +9,12 @@ source tests/tiers/packages/container.sh
 artifacts=$1
 system=$2
 config=$root/etc/oncegate/oncegate.toml
+overrides=$root/etc/systemd/system/oncegate.service.d
 
 # ---- The service and its API
 
 start_api() {
-    inside systemd-run --quiet /usr/bin/python3 /packages/legacy_api.py
+    inside systemd-run --quiet --unit api /usr/bin/python3 /packages/legacy_api.py
     wait_until 60 "the API starts" inside curl -sSf http://127.0.0.1:9000/api/payments
 }
 
@@ -22,12 +23,12 @@ executions() { inside curl -sS http://127.0.0.1:9000/api/payments | grep -oP '"c
 
 property() { inside systemctl show --value --property "$1" oncegate; }
 
-# pay KEY [USER CURL_OPTION...]: prints the status and the Idempotency-Status of a payment.
+# pay KEY [USER CURL_OPTION...]: prints the status and the Idempotency-Status of a payment, which may set $body.
 pay() {
-    local key=$1 user=${2:-root} options=("${@:3}")
+    local key=$1 user=${2:-root} options=("${@:3}") body=${body:-'{"amount": 1}'}
 
     inside setpriv --reuid "$user" --regid "$(inside id -g "$user")" --init-groups \
-        curl -si --max-time 30 -H "Idempotency-Key: $key" -H 'Authorization: Bearer alice' -d '{"amount": 1}' \
+        curl -si --max-time 30 -H "Idempotency-Key: $key" -H 'Authorization: Bearer alice' -d "$body" \
         "${options[@]}" http://127.0.0.1:8080/api/payments | tr -d '\r' |
         sed -n 's/^HTTP[^ ]* \([0-9]*\).*/\1/p; s/^idempotency-status: //Ip' | xargs
 }
@@ -60,13 +61,22 @@ guide_blocks() {
 as_reader() {
     local commands=${1//https:\/\/api.example/http://127.0.0.1:8080}
     mkdir -p "$root/reader"
-    inside env -C /reader sh -ec 'sudo() { "$@"; }; '"$commands"
+    inside env -C /reader sh -ec 'sudo() { command "$@"; }; '"$commands"
+}
+
+# Prints the function `oncegate`, which the reader's shell has from step 2 on.
+service_function() { guide_blocks '2. Start' sh | sed '/^}/q'; }
+
+# add_override NAME HEADING: adds the lines of a section to the unit, as `systemctl edit` does.
+add_override() {
+    guide_blocks "$2" ini | install -D -m 644 /dev/stdin "$overrides/$1.conf"
+    inside systemctl daemon-reload
 }
 
 # follow HEADING [GUIDE]: runs the commands of a section, which must succeed.
 follow() {
     local commands output
-    commands=$(guide_blocks "$1" sh "${2:-}")
+    commands=$(service_function && guide_blocks "$1" sh "${2:-}")
     output=$(as_reader "$commands" 2>&1) || fail "$title: $output"
 }
 
@@ -74,7 +84,7 @@ follow() {
 prints_transcript() {
     local transcript commands expected
     transcript=$(guide_blocks "$1" "$2") || return
-    commands=$(guide_blocks '3. Test' sh && sed -n 's/^\$ //p' <<<"$transcript")
+    commands=$(service_function && guide_blocks '3. Test' sh && sed -n 's/^\$ //p' <<<"$transcript")
     expected=$(grep '^[^$]' <<<"$transcript")
 
     [[ $(as_reader "$commands" | tr -d '\r' | grep -xF -- "$expected") == "$expected" ]]
@@ -163,6 +173,7 @@ waits_for_configuration() {
 }
 
 follows_the_guide() {
+    add_override order '2. Start'
     follow '[12]\.'
     expect "the modes of the keys" "640 640" "$(stat -c %a "$root"/etc/oncegate/*.key | xargs)"
     prints_transcript '3. Test' console || fail "$title: the private payment fails"
@@ -227,6 +238,27 @@ has_a_console() {
         "$(find "$root/etc/oncegate" -type f -printf '%f\n' | LC_ALL=C sort | xargs)"
 }
 
+# expect_no_reload TEXT: the printed reload must fail with TEXT, and leave the site working.
+expect_no_reload() {
+    local output
+    output=$(follow 'Change the configuration' 2>&1) && fail "$title: the file was reloaded"
+    [[ $output == *"$1"* ]] || fail "$title: $output"
+    expect "a retry" "201 replayed" "$(pay order-1)"
+}
+
+reloads_only_after_doctor() {
+    sed -i s/:9000/:9001/ "$config"
+    expect_no_reload upstream.url
+    sed -i s/:9001/:9000/ "$config"
+
+    # Root could still read the key.
+    chmod g-r "$root/etc/oncegate/oncegate.key"
+    expect_no_reload 'Permission denied'
+    chmod g+r "$root/etc/oncegate/oncegate.key"
+
+    follow 'Change the configuration'
+}
+
 reloads() {
     local pid
     pid=$(property MainPID)
@@ -245,26 +277,57 @@ reloads() {
 }
 
 listens() {
-    local socket=/run/oncegate/oncegate.sock override=$root/etc/systemd/system/oncegate.service.d/override.conf
+    local socket=/run/oncegate/oncegate.sock
     # Some systems let every user bind any port.
     nsenter --target "$init" --net -- sh -c 'echo 1024 >/proc/sys/net/ipv4/ip_unprivileged_port_start'
     listen_on 127.0.0.1:443
     expect "a retry on port 443" "201 replayed" "$(pay order-1 root --connect-to ::127.0.0.1:443)"
+    follow 'Change the configuration'
 
     listen_on "unix:$socket"
     expect "a user outside the socket's group" "" "$(pay order-1 www-data --unix-socket "$socket" || true)"
 
-    mkdir "${override%/*}"
-    guide_blocks 'Listen on a Unix socket' ini >"$override"
+    add_override socket 'Listen on a Unix socket'
     listen_on "unix:$socket"
     expect "a retry on the socket" "201 replayed" "$(pay order-1 www-data --unix-socket "$socket")"
     expect "another user" "" "$(pay order-1 nobody --unix-socket "$socket" || true)"
+    follow 'Change the configuration'
 
-    rm -r -- "${override%/*}"
+    rm -- "$overrides/socket.conf"
     listen_on 127.0.0.1:8080
 }
 
+# expect_no_restart TEXT: an upgrade must print TEXT, and leave the service alone.
+expect_no_restart() {
+    local pid output
+    pid=$(property MainPID)
+
+    output=$("$format" upgrade 2>&1)
+    [[ $output == *"$1"*'was not restarted'* ]] || fail "$title: $output"
+    expect "the process" "$pid" "$(property MainPID)"
+    expect "a retry" "201 replayed" "$(pay order-1)"
+}
+
+upgrades_with_a_faulty_file() {
+    echo 'misspelled = true' >>"$config"
+    expect_no_restart misspelled
+    sed -i '/^misspelled/d' "$config"
+
+    # This file is valid, but the service would refuse to start with it.
+    sed -i 's|json:/id|json:/other|' "$config"
+    expect_no_restart 'fail  store configuration'
+    sed -i 's|json:/other|json:/id|' "$config"
+
+    chmod g-r "$root/etc/oncegate/oncegate.key"
+    expect_no_restart 'Permission denied'
+    chmod g+r "$root/etc/oncegate/oncegate.key"
+}
+
 upgrades() {
+    # The file is valid only with the service's variables.
+    echo API_PORT=9000 >>"$root/etc/oncegate/environment"
+    sed -i 's/:9000/:${API_PORT}/' "$config"
+
     local pid edited
     pid=$(property MainPID) edited=$(<"$config")
 
@@ -299,12 +362,11 @@ accepts_a_change_of_record_ids() {
     sed -i 's/^scope = .*/scope = ["header:Authorization"]/; /^forward_auth/d' "$config"
     inside systemctl restart oncegate 2>/dev/null && fail "$title: a change of scope is not refused"
 
-    guide_blocks 'Accept a change' ini |
-        install -D -m 644 /dev/stdin "$root/etc/systemd/system/oncegate.service.d/accept.conf"
-    inside systemctl daemon-reload
+    add_override accept 'Accept a change'
     inside systemctl restart oncegate
 
-    inside systemctl --quiet revert oncegate
+    rm -- "$overrides/accept.conf"
+    inside systemctl daemon-reload
     inside systemctl restart oncegate
     expect "a payment after the change" "201 executed" "$(pay changed)"
 }
@@ -328,6 +390,19 @@ moves_an_instance() {
     follow 'Move an instance'
     expect "its retry on the service" "201 replayed" "$(pay moved)"
     expect "executions, with the five earlier ones" 6 "$(executions)"
+}
+
+has_executions() { [[ $(executions) == "$1" ]]; }
+
+# As in a reboot, systemd stops both units in one transaction. The API exits at once.
+stops_before_the_api() {
+    body='{"amount": 1, "seconds": 2}' pay reboot >"$folder/response" &
+    wait_until 20 "the API pays" has_executions 7
+
+    inside systemd-run --quiet -p 'Conflicts=api.service oncegate.service' -p After=api.service true
+    wait "$!"
+    expect "the running payment" "201 executed" "$(<"$folder/response")"
+    wait_until 20 "both units stop" inside sh -c '! systemctl is-active api oncegate'
 }
 
 # ---- Running them
@@ -363,11 +438,14 @@ for format in deb rpm; do
     check ".$format: serves under $(inside systemctl --version | sed -n '1s/ (.*//; 1p')" serves
     check ".$format: the printed restart checks the file first" restarts_only_with_a_valid_file
     check ".$format: the records and the console's token survive a restart" has_a_console
+    check ".$format: the printed reload runs doctor first, as the service's user" reloads_only_after_doctor
     check ".$format: reloads, and reports an invalid file" reloads
     check ".$format: listens on port 443, and on a Unix socket for one group" listens
+    check ".$format: an upgrade leaves the service alone if its file is faulty" upgrades_with_a_faulty_file
     check ".$format: an upgrade restarts the service and keeps the configuration" upgrades
     check ".$format: removal and purging keep the keys and the store" keeps_the_store
     check ".$format: a change of scope is refused until it is accepted" accepts_a_change_of_record_ids
     check ".$format: the guide's steps keep another instance's records" moves_an_instance
+    check ".$format: a running payment finishes before the API stops" stops_before_the_api
     halt
 done

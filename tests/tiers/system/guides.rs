@@ -32,7 +32,7 @@ fn quick_start_prints_the_documented_output() {
 fn git_ignores_the_secrets_and_the_store_of_a_running_starter() {
     let mut terminal = Terminal::with_own_oncegate();
     terminal.install(&["git"]);
-    terminal.run("oncegate init --compose compose && git init");
+    terminal.run("oncegate init --compose compose && touch store-password && git init");
 
     assert_eq!(
         terminal.run("git ls-files --others --exclude-standard | xargs"),

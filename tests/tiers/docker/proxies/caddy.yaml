@@ -2,6 +2,6 @@ services:
   caddy:
     image: caddy:2
     command: caddy run
-    working_dir: /app
+    working_dir: /etc/caddy
     ports: ["443:443"]
-    volumes: [".:/app:ro", "../tls:/tls:ro"]
+    volumes: [".:/etc/caddy:ro", "../tls:/tls:ro"]

@@ -3,7 +3,7 @@ services:
   api:
     ports: ["127.0.0.1:8080:9000"]
   web:
-    image: nginx:1
-    command: /usr/sbin/nginx -c /app/host.conf -g "daemon off;"
+    image: nginx:system
+    command: nginx -c /app/host.conf -g "daemon off;"
     network_mode: host
     volumes: [".:/app:ro", "../tls:/tls:ro"]

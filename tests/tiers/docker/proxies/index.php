@@ -30,12 +30,15 @@ function pay(): void
     respond($order->status ?? 201, ['id' => $order->order_id]);
 }
 
+require 'audit.php';
+
 $is_alice = ($_SERVER['HTTP_AUTHORIZATION'] ?? '') === 'Bearer alice';
 
 match (parse_url($_SERVER['REQUEST_URI'], PHP_URL_PATH)) {
     '/api/payments', '/index.php/api/payments' => $is_alice ? pay() : respond(401, []),
     '/me' => $is_alice ? respond(200, ['id' => 1]) : respond(401, []),
-    '/health' => respond(200, []),
+    '/health', '/admin/users', '/private/report' => respond(200, []),
+    '/redirect' => header("Location: http://$_SERVER[HTTP_HOST]/health"),
     '/hostname' => respond(200, [gethostname()]),
     '/variables' => print implode(' ', array_map(fn ($name) => $_SERVER[$name] ?? '-', array_keys($_GET))),
     default => respond(404, []),

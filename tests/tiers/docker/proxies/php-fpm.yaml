@@ -6,7 +6,7 @@ services:
     labels: [php-fpm-version=1]
     volumes: [".:/app:ro", "../ledger:/ledger"]
   web:
-    image: nginx:1
+    image: nginx:system
     depends_on: [php-fpm]
     stop_signal: SIGQUIT
     labels: [web-version=1]

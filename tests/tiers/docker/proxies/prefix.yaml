@@ -1,7 +1,6 @@
 services:
   web:
     image: nginx:1
-    command: /usr/sbin/nginx -c /app/prefix.conf -g "daemon off;"
     depends_on: [api]
     ports: ["443:443"]
-    volumes: [".:/app:ro", "../tls:/tls:ro"]
+    volumes: ["./prefix.conf:/etc/nginx/nginx.conf:ro", "../tls:/tls:ro"]

@@ -20,6 +20,17 @@ def pay(environ):
     return "201 Created", {"id": order["order_id"]}
 
 
+def log_survey(environ):
+    with open("/ledger/survey", "a", encoding="ascii") as log:
+        print(*map(environ.get, ["HTTP_X_SURVEY", "REQUEST_METHOD", "RAW_URI", "HTTP_X_USER"]), file=log)
+
+
+def greet_over_websocket(connection):
+    connection.sendall(b"HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: upgrade\r\n\r\n")
+    connection.sendall(b"\x81\x05hello")
+    connection.shutdown(socket.SHUT_RDWR)
+
+
 def respond(environ):
     match environ["REQUEST_METHOD"], environ["PATH_INFO"]:
         case "POST", "/api/payments":
@@ -27,7 +38,9 @@ def respond(environ):
         case "GET", "/account":
             is_alice = environ.get("HTTP_AUTHORIZATION") == "Bearer alice"
             return ("200 OK", {"user_id": 1}) if is_alice else ("401 Unauthorized", {})
-        case "GET", "/health":
+        case "GET", "/socket" if environ.get("HTTP_UPGRADE") == "websocket":
+            greet_over_websocket(environ["gunicorn.socket"])
+        case _, "/health" | "/audit" | "/admin/users" | "/private/report":
             return "200 OK", {}
         case "GET", "/status":
             for service in ("db", 5432), ("redis", 6379):
@@ -37,6 +50,9 @@ def respond(environ):
 
 
 def application(environ, start_response):
+    if "HTTP_X_SURVEY" in environ:
+        log_survey(environ)
+
     status, document = respond(environ)
     start_response(status, [("Content-Type", "application/json"), ("Cache-Control", "no-store")])
     return [json.dumps(document).encode() + b"\n"]

@@ -52,9 +52,7 @@ postgres_steps() {
     quietly in_project git check-ignore .env
 }
 
-# start_on_store URL: starts oncegate on that store. COMPOSE_FILE must list $folder/store.yaml.
-start_on_store() {
-    echo "services: {oncegate: {environment: {ONCEGATE_STORE: '$1'}}}" >"$folder/store.yaml"
+start_oncegate() {
     quietly compose up --detach --no-deps api oncegate
     wait_for_proxy
 }
@@ -63,9 +61,12 @@ start_on_store() {
 run_in_postgres() {
     local prefix commands
     prefix=$(quoted "$backup_page" 'compose exec')
-    commands=$(printed "$backup_page" "$1" | sed -E "s/pg_|createdb/${prefix/SERVICE/postgres} &/g")
-    in_project bash -c "$commands" </dev/null
+    commands=$(printed "$backup_page" "$1" | sed -E "s/pg_|createdb|psql/${prefix/SERVICE/postgres} &/g")
+    HOME=$folder in_project bash -c "$commands" </dev/null
 }
+
+# backup_with FILE: prints the folder of the backup that has this file.
+backup_with() { dirname "$folder"/oncegate-backup-*/"$1"; }
 
 # Continues in the project of postgres_steps.
 postgres_restored() {
@@ -73,19 +74,17 @@ postgres_restored() {
     local -x COMPOSE_FILE=compose.postgres.yaml
     quietly run_in_postgres pg_dump
     expect "a later payment" "201 executed pay_2" "$(pay later '{"amount": 2}')"
-    expect_failure 1 exists run_in_postgres pg_dump
 
     quietly compose stop oncegate
-    quietly run_in_postgres pg_restore
-    expect_failure 1 exists run_in_postgres pg_restore
-
-    COMPOSE_FILE+=:$folder/store.yaml
-    start_on_store postgres://oncegate@postgres/restored
+    BACKUP=$(backup_with oncegate.dump) quietly run_in_postgres pg_restore
+    start_oncegate
     expect "the retry" "201 replayed pay_1" "$(pay first '{"amount": 1}')"
     expect "restored records" 1 "$(oncegate keys list | grep -c create-payment)"
 
-    start_on_store postgres://oncegate@postgres/oncegate
-    expect "a retry on the old database" "201 replayed pay_2" "$(pay later '{"amount": 2}')"
+    local old
+    old=$(compose exec -T postgres psql --list </dev/null | grep -o 'replaced_[0-9_]*')
+    expect "records in the old database" 2 \
+        "$(compose exec -T postgres psql "$old" -Atc 'SELECT count(*) FROM oncegate.records' </dev/null)"
     expect "executions" 2 "$(payment_count)"
     quietly compose down
 }
@@ -100,22 +99,21 @@ in_volume() {
 embedded_restored() {
     local project=$folder/clone/docker
     local -x COMPOSE_FILE=compose.yaml:$folder/store.yaml
-    start_on_store file:/var/lib/oncegate/oncegate.db
+    echo 'services: {oncegate: {environment: [ONCEGATE_STORE=file:/var/lib/oncegate/oncegate.db]}}' \
+        >"$folder/store.yaml"
+    start_oncegate
     expect_one_execution
 
     quietly compose stop oncegate
-    quietly in_volume run_printed "$backup_page" 'cp oncegate.db'
-    in_volume mv backup "$folder"
+    HOME=$folder quietly in_volume run_printed "$backup_page" 'cp oncegate.db'
     quietly compose rm --force oncegate
     quietly docker volume rm oncegate_token
 
     quietly in_project bash -c "$(quoted "$backup_page" --no-start)"
-    in_volume mv "$folder/backup" .
-    quietly in_volume run_printed "$backup_page" 'cp backup/oncegate.db'
+    BACKUP=$(backup_with oncegate.db) quietly in_volume run_printed "$backup_page" OLD=replaced
     quietly in_volume bash -c "$(quoted "$backup_page" chown)"
-    expect_failure 1 exists in_volume run_printed "$backup_page" 'cp backup/oncegate.db'
 
-    start_on_store "$(quoted "$backup_page" file:/var)"
+    start_oncegate
     expect "the retry" "201 replayed pay_1" "$(pay first '{"amount": 1}')"
     expect "executions" 1 "$(payment_count)"
     quietly compose down --volumes
@@ -155,7 +153,8 @@ included_folder() {
 
 unprivileged() {
     local process
-    process=/proc/$(field '{{.State.Pid}}' "$(container oncegate)")
+    process=/proc/$(docker top "$(container oncegate)" -o pid,args | awk '$2 == "/oncegate" && $3 == "run" { print $1 }')
+    [[ $(awk '/^NSpid:/ {print $NF}' "$process/status") != 1 ]] || fail "oncegate is PID 1, which can miss a signal"
 
     expect "user and group" "65532 65532" "$(awk '/^[UG]id:/ {print $3}' "$process/status" | xargs)"
     expect "capabilities" "0000000000000000 0000000000000000" \

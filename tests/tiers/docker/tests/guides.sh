@@ -78,22 +78,45 @@ expect_replays() {
 
 # ---- Deploy with Docker
 
-use_production_file() {
-    append "$shop/.env" COMPOSE_FILE=compose.yaml:compose.override.yaml:compose.production.yaml
+# Follows steps 1 and 2, as if the release's image had been pulled. `readme` builds the image instead.
+create_configuration() {
+    quietly enter "$(printed "$guide" IMAGE=)"
+    quietly enter 'docker tag oncegate "$IMAGE"'
+    follow "$guide" 'Create the configuration'
+    quietly enter 'sed -i "s|[^ ]*:VERSION|$IMAGE|" ~/shop-oncegate/services.yaml'
 }
+
+# change_nginx_address FILE: adds the printed `upstream` block, and applies the printed diff to every `proxy_pass`.
+change_nginx_address() {
+    local old new
+    { read -r old && read -r new; } < <(printed "$proxies_page" +proxy_pass | sed 's/^.//; s/;$//')
+
+    replace "$1" 'http {' "http { $(printed "$proxies_page" 'upstream oncegate')"
+    quietly enter "sed -i 's|$old|$new|' $1"
+}
+
+nginx_headers() { printed "$proxies_page" proxy_connect_timeout; }
 
 point_nginx_at_oncegate() {
-    local lookup forwarding
-    lookup=$(printed "$proxies_page" 'set $oncegate')
-    forwarding=$(printed "$proxies_page" 'proxy_pass http://$oncegate')
-
-    sed -i "/listen/a ${lookup//$'\n'/ }
-        /proxy_pass/c ${forwarding//$'\n'/ }
-        /proxy_set_header/d" "$shop/nginx.conf"
-    reload_nginx
+    change_nginx_address nginx.conf
+    replace nginx.conf 'X-User "";' "X-User \"\"; $(nginx_headers | grep -vE 'Host|Proto')"
+    replace nginx.conf 'Connection upgrade;' "Connection upgrade; $(nginx_headers)"
 }
 
-# `readme` runs step 1.
+# run_for_proxy SERVICE TEXT: runs the line of "Test and apply the edit" that contains TEXT.
+run_for_proxy() { enter "$(printed "$proxies_page" "$2" | grep -F -- "$2" | sed "s/ proxy/ $1/")"; }
+
+# apply_edit SERVICE [TEXT]: tests the proxy's file with the line that contains TEXT, and replaces the container. The
+# visitor pauses only for that replacement.
+apply_edit() {
+    [[ -z ${2:-} ]] || quietly run_for_proxy "$1" "$2"
+
+    stop_visitor
+    quietly run_for_proxy "$1" --force-recreate
+    wait_until 10 "the site serves again" get "$visited_page"
+    start_visitor "$visited_page"
+}
+
 started_beside() {
     open_terminal
     included=$home/shop-oncegate
@@ -104,12 +127,13 @@ started_beside() {
     sql "CREATE TABLE customers AS SELECT 'alice'"
     quietly docker exec "$(container redis)" redis-cli set cart full
     their_start_times=$(start_times db redis)
-    site_start_times=$(start_times api proxy)
+    api_start_time=$(start_times api)
+    survey_before 'alice /socket 101 hello' 'alice /v1/health GET /health None'
 
     start_visitor "$public/status"
-    follow "$guide" 'Create the configuration'
+    create_configuration
     edit "$config" $'-api:9000\n+api:8000'
-    use_production_file
+    append "$shop/.env" COMPOSE_FILE=compose.yaml:compose.override.yaml:compose.production.yaml
     follow "$guide" 'Start oncegate'
 }
 
@@ -162,6 +186,11 @@ adopted() {
     count_readers_order
 
     point_nginx_at_oncegate
+    replace nginx.conf 'mirror /audit;' 'mirror /audit; proxy_pass http://api:9000;'
+    expect_failure 1 duplicate run_for_proxy proxy 'nginx -t'
+    replace nginx.conf ' proxy_pass http://api:9000;' ''
+
+    apply_edit proxy 'nginx -t'
     quietly enter 'git add --all && git commit -m "Use oncegate"'
     follow "$guide" 'Enforce'
     follow "$guide" 'Check that it works'
@@ -171,7 +200,7 @@ adopted() {
 
     stop_visitor
     quietly serves 1
-    expect "when the site started" "$site_start_times" "$(start_times api proxy)"
+    expect "when the API started" "$api_start_time" "$(start_times api)"
     expect_their_data
 }
 
@@ -235,6 +264,29 @@ failed_pull() {
     expect_ledger
 }
 
+deployed_with_a_typo() {
+    local before page
+    before=$(start_times api oncegate proxy)
+    replace app.py 'VERSION = 1' 'VERSION = 0'
+    replace "$config" key.required key.requierd
+
+    for page in "$guide" "$operations"; do
+        expect_failure 78 requierd enter "$(printed "$page" 'oncegate check')"
+    done
+    expect "when the site started" "$before" "$(start_times api oncegate proxy)"
+    quietly serves 1
+
+    replace app.py 'VERSION = 0' 'VERSION = 1'
+    replace "$config" key.requierd key.required
+}
+
+reloaded_with_a_wrong_port() {
+    replace "$config" api:9000 api:8000
+    expect_failure 1 upstream.url follow "$operations" 'Change the routes'
+    quietly serves 1
+    replace "$config" api:8000 api:9000
+}
+
 # Payments overlap throughout the deploy, so some are running whenever a service stops.
 gunicorn_deployed() {
     local deploy orders=() order
@@ -262,6 +314,7 @@ upgraded() {
     local old_image before
     old_image=$(field '{{.Image}}' "$(container oncegate)")
     before=$(start_times oncegate)
+    quietly build -t example.com/oncegate:0.2.0 "$folder/clone"
 
     # Only doctor finds this mistake, with which the new container would not start.
     edit "$config" $'-json:/user_id\n+json:/other'
@@ -269,7 +322,7 @@ upgraded() {
     expect "when oncegate started, after doctor has failed" "$before" "$(start_times oncegate)"
 
     edit "$config" $'-json:/other\n+json:/user_id'
-    quietly enter "$(printed "$operations" 'oncegate doctor')"
+    quietly enter "$(printed "$operations" '--no-deps oncegate doctor')"
     [[ $(field '{{.Image}}' "$(container oncegate)") != "$old_image" ]] || fail "the old image still runs"
     expect_replays
     follow "$operations" 'Change the routes'
@@ -307,15 +360,20 @@ key_rotated() {
 }
 
 stopped_and_started() {
-    local page=$repository/docs/guides/start-and-stop.md
+    local page=$repository/docs/guides/start-and-stop.md address
+    address=$(address_of "$(container oncegate)" shop_default)
     start_slow_order stopped
     quietly enter "$(printed "$page" 'compose stop' | head -n 1)"
     expect "the running payment" "201 executed stopped" "$(response_to stopped)"
     cron_reports 'not running' || fail "cron does not report that oncegate has stopped"
     quietly enter "$(printed "$page" 'compose run')"
 
+    # Another container takes oncegate's address, so nginx must look up the new one.
+    quietly docker run --detach --name other --network shop_default "$(name_of python)" sleep 300
     quietly enter "$(printed "$page" 'compose stop')"
+    [[ $(address_of "$(container oncegate)" shop_default) != "$address" ]] || fail "oncegate has kept its address"
     expect_replays
+    quietly docker rm --force other
 }
 
 # A reboot stops the engine, which signals all containers at once.
@@ -338,7 +396,7 @@ rebooted() {
 
 steps_repeated() {
     cp -R "$included" "$folder/before"
-    expect_failure 1 'not empty' follow "$guide" 'Create the configuration'
+    expect_failure 1 'not empty' create_configuration
     expect_failure 1 new.key enter "$(printed "$operations" 'set -C')"
 
     quietly diff -r "$folder/before" "$included"
@@ -395,14 +453,15 @@ moved_in() {
     move=$(printed "$guide" 'oncegate migrate')
     pay_through_old_oncegate
 
-    follow "$guide" 'Create the configuration'
+    create_configuration
     expect_failure 2 'No such file' enter "${copy/old-oncegate/misspelt}"
     quietly enter "$copy"
     edit "$config" $'-127.0.0.1:8000\n+api:9000'
     expect_failure 1 'not empty' enter "$copy"
     secrets_stay_private
 
-    use_production_file
+    # This time the override file has the line, and no variable is set.
+    quietly enter 'cat compose.production.yaml >>compose.override.yaml'
     quietly enter "$(printed "$guide" '--no-deps oncegate doctor')"
     expect_failure 73 'in use' enter "$move"
     expect "oncegate's container after a failed move" "" "$(container oncegate)"
@@ -410,7 +469,7 @@ moved_in() {
     quietly enter 'kill $!; wait $!'
     quietly enter "$move"
     wait_until_ready
-    edit nginx.conf $'-api:9000\n+oncegate:9181'
+    point_nginx_at_oncegate
     reload_nginx
     wait_until 30 "cron is silent" prints '' run_cron_lines
     expect "the retry" "201 replayed before-move" "$(retry_order before-move)"
@@ -418,26 +477,29 @@ moved_in() {
 }
 
 restored() {
-    local restore
+    local backup restore volume
+    backup=$(printed "$operations" 'BACKUP=')
     restore=$(printed "$operations" appendonly.aof)
-    quietly enter "$(printed "$operations" 'BACKUP=')"
+    expect_failure 2 'No such file' enter "BACKUP=~/misspelt; $restore"
+
+    quietly enter "$backup"
     expect "cron after the backup" "" "$(run_cron_lines)"
     start_order after-backup
     expect "a payment" "201 executed after-backup" "$(response_to after-backup)"
 
-    # The reader forgets the edit at first, so the backup lands in the volume that is in use.
-    quietly enter "$restore"
-    cp "$included/services.yaml" "$folder/services.yaml"
-    edit "$included/services.yaml" "$(printed "$operations" oncegate-restored)"
     quietly enter "$restore"
     wait_until 30 "a retry is replayed" prints "201 replayed before-move" retry_order before-move
-
     crash oncegate-redis
     wait_until 30 "it is replayed after a restart" prints "201 replayed before-move" retry_order before-move
     expect "restored records" 1 "$(oncegate keys list | grep -c create-payment)"
 
-    cp "$folder/services.yaml" "$included/services.yaml"
-    quietly enter 'docker compose up --detach --timeout 1'
-    wait_until 30 "the old volume is intact" prints "201 replayed after-backup" retry_order after-backup
+    start_order after-restore
+    expect "a payment" "201 executed after-restore" "$(response_to after-restore)"
+    quietly enter "$backup"
+    quietly enter "$restore"
+    wait_until 30 "the second backup has it" prints "201 replayed after-restore" retry_order after-restore
     expect_ledger
+
+    volume=$(docker volume inspect -f '{{.Mountpoint}}' shop_oncegate-redis)
+    expect "old stores" 2 "$(find "$volume"/replaced-* -name '*.manifest' | wc -l)"
 }

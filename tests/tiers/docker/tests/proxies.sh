@@ -6,6 +6,7 @@ client_address=203.0.113.7
 
 prepare_sites() {
     import_php
+    import_nginx nginx:system /usr/sbin/nginx
     import_program caddy:2 /usr/bin/caddy
     import_program traefik:3 "$installed_traefik/bin/traefik"
     ip address add "$client_address" dev lo
@@ -34,11 +35,12 @@ start_site() {
     wait_until 60 "the site serves" get "$public/health"
     start_visitor "$public/health"
 
-    follow "$guide" 'Create the configuration'
-    append .env "COMPOSE_FILE=$1:compose.production.yaml"
+    create_configuration
+    append .env "COMPOSE_FILE=$1"
 }
 
 test_privately() {
+    quietly enter "sed -i 's/$/:compose.production.yaml/' .env"
     follow "$guide" 'Start oncegate'
     expect_clean_doctor
     follow "$guide" 'Test privately'
@@ -64,10 +66,7 @@ remove_site() {
     rm -r "$project" "$home/shop-oncegate" "$home/ledger/orders"
 }
 
-# replace FILE OLD NEW
-replace() { edit "$1" "-$2"$'\n+'"${3//$'\n'/$'\n+'}"; }
-
-apply_compose_files() { quietly enter "$(quoted "$proxies_page" 'compose up')"; }
+apply_compose_files() { follow "$operations" 'Deploy your API'; }
 
 # variables NAME...: prints those members of PHP's $_SERVER, for a client that tries to forge them.
 variables() {
@@ -98,21 +97,20 @@ reload_web() {
     wait_until 20 "nginx reloads" has_replaced_worker "$worker"
 }
 
-# follow_nginx_recipe FILE OLD_DIRECTIVE
-follow_nginx_recipe() {
-    replace "$1" 'server {' "server { $(printed "$proxies_page" 'set $oncegate')"
-    replace "$1" "$2" "$(printed "$proxies_page" proxy_pass)"
-}
+redirect_target() { status_at "$public/redirect" -w '%{redirect_url}'; }
 
 nginx_with_prefix() {
     local public=$public/v1
     start_site api.yaml:prefix.yaml
     test_privately
+    expect "a redirect" "$public/health" "$(redirect_target)"
 
-    follow_nginx_recipe prefix.conf 'proxy_pass http://api:9000/;'
-    replace prefix.conf '$request_uri;' "; $(quoted "$proxies_page" 'rewrite ^')"
-    reload_web
+    change_nginx_address prefix.conf
+    replace prefix.conf 'server {' "server { $(nginx_headers)"
+    replace prefix.conf 'location /v1/ {' "location /v1/ { $(quoted "$proxies_page" proxy_redirect)"
+    apply_edit web 'nginx -t'
     enforce_and_check
+    expect "the redirect" "$public/health" "$(redirect_target)"
     stop_visitor
     remove_site
 }
@@ -121,8 +119,8 @@ nginx_on_the_host() {
     start_site api.yaml:host.yaml
     test_privately
 
-    replace host.conf '127.0.0.1:8080;' \
-        "$(quoted "$proxies_page" 127.0.0.1); $(printed "$proxies_page" proxy_pass | tail -n +2)"
+    replace host.conf 127.0.0.1:8080 "$(quoted "$proxies_page" 127.0.0.1)"
+    replace host.conf 'server {' "server { $(nginx_headers)"
     reload_web
     enforce_and_check
     stop_visitor
@@ -133,17 +131,21 @@ nginx_on_the_host() {
 
 php_adopted() {
     start_site php-fpm.yaml
+    survey_before
     sed -i '/^ *api:/ { s/api:/web:/p; s/web:/php-fpm:/ }' "$services"
     replace "$config" 'url = "http://api:9000"' "$(quoted "$proxies_page" 'url = ')"
 
-    quietly enter "grep -vE '^ *(listen|add_header|error_page) ' site.conf >private.conf"
+    quietly enter "grep -vE '^ *(listen|mirror|add_header|error_page) ' site.conf >private.conf"
     edit private.conf "$(printed "$proxies_page" @no_response)"
     replace nginx.conf 'include site.conf;' 'include site.conf; include private.conf;'
-    reload_web
+    apply_edit web 'nginx -t'
     test_privately
 
-    follow_nginx_recipe site.conf 'fastcgi_pass php-fpm:9000;'
-    reload_web
+    local location
+    location=$(printed "$proxies_page" /auth.php)
+    replace site.conf 'fastcgi_pass php-fpm:9000;' "$(printed "$proxies_page" '$request_uri')"
+    replace site.conf 'root /app;' "root /app; $location ${location/auth/audit}"
+    apply_edit web 'nginx -t'
     enforce_and_check
     stop_visitor
 }
@@ -285,11 +287,11 @@ $(sed -n 's/9000/9181/; /- traefik/p' "$project/traefik-labels.yaml")"
 traefik_file() {
     start_site api.yaml:traefik-file.yaml
     test_privately
-    stop_visitor
 
     replace traefik/routes.yaml http://api:9000 "$(quoted "$proxies_page" http://oncegate)"
-    quietly enter "$(quoted "$proxies_page" '--no-deps traefik')"
+    apply_edit traefik
     enforce_and_check
+    stop_visitor
     remove_site
 }
 
@@ -300,7 +302,7 @@ caddy_in_compose() {
     test_privately
 
     follow "$proxies_page" 'Caddy in Compose'
-    quietly enter 'docker compose exec caddy caddy reload'
+    apply_edit caddy validate
     enforce_and_check
     stop_visitor
     remove_site

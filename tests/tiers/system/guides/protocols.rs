@@ -57,4 +57,7 @@ fn form_orders_once_after_its_trial() {
     let mut terminal = Terminal::open();
     terminal.follow(&Page::guide("html-forms").without("Protect for a minute"));
     terminal.expect_payments(3);
+
+    terminal.run("order bob 'lamp&email=bob%40example.com'");
+    terminal.expect("oncegate keys list", "…bob@example.com…");
 }

@@ -19,6 +19,7 @@ fn terminal_with_redis() -> Terminal {
 }
 
 /// Starts a server in `server_dir`, to which PostgreSQL's programs log in as an administrator.
+/// As on a managed service, that role is not a superuser.
 fn terminal_with_postgres(server_dir: &TempDir) -> Terminal {
     let mut terminal = Terminal::open();
     terminal.install(&["setpriv"]);
@@ -35,7 +36,9 @@ fn terminal_with_postgres(server_dir: &TempDir) -> Terminal {
         "export PGHOST={dir} PGDATA={dir}/data PGUSER=postgres
          {pg_ctl} initdb -o '--username=postgres --auth-host=scram-sha-256 --no-sync'
          {pg_ctl} start --log={dir}/log -o '-k {dir}'
-         trap '{pg_ctl} stop --mode=immediate' EXIT",
+         trap '{pg_ctl} stop --mode=immediate' EXIT
+         psql -c 'CREATE USER admin CREATEDB CREATEROLE'
+         PGUSER=admin",
         dir = server_dir.path().display()
     ));
     terminal
@@ -49,31 +52,37 @@ fn back_up_and_restore(terminal: &mut Terminal, backup_title: &str, restore_titl
     let backup = page.section(backup_title);
     let restore = page.section(restore_title);
 
-    terminal.follow(&backup);
-    terminal.expect("(KEY=after-the-backup; pay)", EXECUTED);
+    // The second round shows that the same commands now copy the restored store.
+    for round in 1..=2 {
+        let later_payment = format!("(KEY=after-backup-{round}; pay)");
+        terminal.follow(&backup);
+        terminal.expect(&later_payment, EXECUTED);
 
-    terminal.stop("oncegate");
-    terminal.follow(&restore);
+        terminal.stop("oncegate");
+        terminal.follow(&restore);
+        terminal.follow(&page.section("Start on the restored store"));
+        terminal.follow(&page.section("Check that it works"));
 
-    let (_, rest) = restore.text.split_once("The new URL is `").unwrap();
-    let (url, _) = rest.split_once('`').unwrap();
-    let start = page.section("Start on the restored store");
-    terminal.run(r"sed -i '/^\[store\]/,$ { /^url/d }' oncegate.toml");
-    terminal.follow(&start.replace("file:restored/oncegate.db", url));
-
-    // A repeated command must fail instead of overwriting anything.
-    for section in [backup, restore] {
-        let command = section.blocks().next().unwrap().text;
-        let error = terminal.run(&format!("! ({command})"));
-        assert!(error.contains("exists"), "{error}");
+        // The guide warns of this duplicate, which also shows that the old store is out of use.
+        terminal.expect(&later_payment, EXECUTED);
+        terminal.expect(&format!("(KEY=after-restore-{round}; pay)"), EXECUTED);
+        wait_for_a_new_date(terminal);
     }
 
-    terminal.follow(&page.section("Check that it works"));
-    terminal.expect_payments(2);
+    // A backup that is missing must leave the store in place.
+    let commands = restore.blocks().next().unwrap().text;
+    terminal.stop("oncegate");
+    terminal.run(&format!("! (BACKUP=misspelt; {commands})"));
+    terminal.start("oncegate");
 
-    // The guide warns of this duplicate, which also shows that the old store is out of use.
-    terminal.expect("(KEY=after-the-backup; pay)", EXECUTED);
-    terminal.expect_payments(3);
+    terminal.expect("(KEY=after-restore-1; pay)", REPLAYED);
+    terminal.expect_payments(7);
+}
+
+/// The guide's dated names change once a second.
+fn wait_for_a_new_date(terminal: &mut Terminal) {
+    let now = terminal.run("date +%s");
+    terminal.wait_for(&format!("test $(date +%s) -gt {now}"), "");
 }
 
 #[test]
@@ -82,7 +91,8 @@ fn embedded_store_is_backed_up_and_restored() {
 
     terminal.follow(&Page::guide("backup").section("Set up an example"));
 
-    back_up_and_restore(&mut terminal, "Embedded store", "Into a new file");
+    back_up_and_restore(&mut terminal, "Embedded store", "Restore the file");
+    terminal.expect("ls replaced-*/oncegate.db | wc -l", "2");
 }
 
 #[test]
@@ -94,13 +104,14 @@ fn redis_is_set_up_backed_up_and_restored() {
 
     terminal.stop("second");
     terminal.run("pay() { pay_at 8080; }");
-    back_up_and_restore(&mut terminal, "Redis", "Into a new Redis");
+    back_up_and_restore(&mut terminal, "Redis", "Restore Redis's data");
+    terminal.expect("ls -d ~/redis-data/replaced-*/appendonly* | wc -l", "2");
 
     // Redis has converted the snapshot, and keeps later writes with it.
-    terminal.restart("restored");
+    terminal.restart("redis");
     terminal.wait_for("pay", REPLAYED);
-    terminal.wait_for("(KEY=after-the-backup; pay)", REPLAYED);
-    terminal.expect_payments(3);
+    terminal.wait_for("(KEY=after-restore-2; pay)", REPLAYED);
+    terminal.expect_payments(7);
 }
 
 #[test]
@@ -113,11 +124,8 @@ fn postgresql_is_set_up_backed_up_and_restored() {
 
     terminal.stop("second");
     terminal.run("pay() { pay_at 8080; }");
-    back_up_and_restore(
-        &mut terminal,
-        "PostgreSQL",
-        "Into a new PostgreSQL database",
-    );
+    back_up_and_restore(&mut terminal, "PostgreSQL", "Restore the database");
+    terminal.expect("psql --list | grep -c replaced_", "2");
 }
 
 #[test]
@@ -156,6 +164,7 @@ fn encryption_guide_replaces_the_key() {
     terminal.follow(&page.without("Remove the old key later"));
     terminal.expect("(KEY=after-the-rotation; pay)", EXECUTED);
     terminal.follow(&page.section("Remove the old key later"));
+    terminal.expect("stat -c %a new.key store-password | xargs", "600 600");
 
     // The test has removed the old key without waiting for its records to expire.
     terminal.expect("pay", "HTTP/1.1 409 …\n…outcome-unknown…");
