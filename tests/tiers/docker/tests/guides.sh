@@ -461,7 +461,7 @@ moved_in() {
     secrets_stay_private
 
     # This time the override file has the line, and no variable is set.
-    quietly enter 'cat compose.production.yaml >>compose.override.yaml'
+    quietly enter 'cat ~/shop/compose.production.yaml >>~/shop/compose.override.yaml'
     quietly enter "$(printed "$guide" '--no-deps oncegate doctor')"
     expect_failure 73 'in use' enter "$move"
     expect "oncegate's container after a failed move" "" "$(container oncegate)"
