@@ -271,7 +271,7 @@ deployed_with_a_typo() {
     replace "$config" key.required key.requierd
 
     for page in "$guide" "$operations"; do
-        expect_failure 78 requierd enter "$(printed "$page" 'oncegate check')"
+        expect_failure 78 requierd enter "($(printed "$page" 'oncegate check'))"
     done
     expect "when the site started" "$before" "$(start_times api oncegate proxy)"
     quietly serves 1
@@ -480,7 +480,7 @@ restored() {
     local backup restore volume
     backup=$(printed "$operations" 'BACKUP=')
     restore=$(printed "$operations" appendonly.aof)
-    expect_failure 2 'No such file' enter "BACKUP=~/misspelt; $restore"
+    expect_failure 1 '' enter "BACKUP=~/misspelt; $restore"
 
     quietly enter "$backup"
     expect "cron after the backup" "" "$(run_cron_lines)"

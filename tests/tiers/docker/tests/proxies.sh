@@ -106,8 +106,7 @@ nginx_with_prefix() {
     expect "a redirect" "$public/health" "$(redirect_target)"
 
     change_nginx_address prefix.conf
-    replace prefix.conf 'server {' "server { $(nginx_headers)"
-    replace prefix.conf 'location /v1/ {' "location /v1/ { $(quoted "$proxies_page" proxy_redirect)"
+    replace prefix.conf 'location /v1/ {' "location /v1/ { $(nginx_headers) $(quoted "$proxies_page" proxy_redirect)"
     apply_edit web 'nginx -t'
     enforce_and_check
     expect "the redirect" "$public/health" "$(redirect_target)"
@@ -120,7 +119,7 @@ nginx_on_the_host() {
     test_privately
 
     replace host.conf 127.0.0.1:8080 "$(quoted "$proxies_page" 127.0.0.1)"
-    replace host.conf 'server {' "server { $(nginx_headers)"
+    replace host.conf 'location / {' "location / { $(nginx_headers)"
     reload_web
     enforce_and_check
     stop_visitor
@@ -131,7 +130,7 @@ nginx_on_the_host() {
 
 php_adopted() {
     start_site php-fpm.yaml
-    survey_before
+    survey_before '401 Please log in'
     sed -i '/^ *api:/ { s/api:/web:/p; s/web:/php-fpm:/ }' "$services"
     replace "$config" 'url = "http://api:9000"' "$(quoted "$proxies_page" 'url = ')"
 
@@ -144,7 +143,7 @@ php_adopted() {
     local location
     location=$(printed "$proxies_page" /auth.php)
     replace site.conf 'fastcgi_pass php-fpm:9000;' "$(printed "$proxies_page" '$request_uri')"
-    replace site.conf 'root /app;' "root /app; $location ${location/auth/audit}"
+    replace site.conf 'root /app;' "root /app; $location ${location/auth/audit} ${location/auth/login}"
     apply_edit web 'nginx -t'
     enforce_and_check
     stop_visitor

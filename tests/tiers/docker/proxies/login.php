@@ -1,0 +1,4 @@
+<?php
+// Answers nginx's `error_page`.
+
+echo 'Please log in';
