@@ -153,7 +153,8 @@ included_folder() {
 
 unprivileged() {
     local process
-    process=/proc/$(docker top "$(container oncegate)" -o pid,args | awk '$2 == "/oncegate" && $3 == "run" { print $1 }')
+    process=/proc/$(docker top "$(container oncegate)" -o pid,args |
+        awk '$2 == "/oncegate" && $3 == "run" { print $1 }')
     [[ $(awk '/^NSpid:/ {print $NF}' "$process/status") != 1 ]] || fail "oncegate is PID 1, which can miss a signal"
 
     expect "user and group" "65532 65532" "$(awk '/^[UG]id:/ {print $3}' "$process/status" | xargs)"
