@@ -140,8 +140,9 @@ php_adopted() {
     apply_edit web 'nginx -t'
     test_privately
 
+    # Each script gets a copy of the site's location, which has one more line than the printed one.
     local location
-    location=$(printed "$proxies_page" /auth.php)
+    location=$(printed "$proxies_page" /auth.php | sed '/SCRIPT_FILENAME/a mirror /audit.php;')
     replace site.conf 'fastcgi_pass php-fpm:9000;' "$(printed "$proxies_page" '$request_uri')"
     replace site.conf 'root /app;' "root /app; $location ${location/auth/audit} ${location/auth/login}"
     apply_edit web 'nginx -t'
