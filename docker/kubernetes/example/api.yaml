@@ -21,13 +21,11 @@ spec:
       containers:
         - name: api
           image: example.com/legacy-api:1
-          env:
-            # Listen on the pod's loopback interface, so that clients cannot bypass the sidecar.
-            - { name: HOST, value: 127.0.0.1 }
-            - { name: PORT, value: "9000" }
-          # The kubelet cannot reach loopback, so this probe goes through the sidecar. It does not depend on the store.
+          ports:
+            - name: http
+              containerPort: 9181   # oncegate listens here, and forwards to the API.
           readinessProbe:
-            httpGet: { path: /health, port: 8080 }
+            httpGet: { path: /health, port: http }
             periodSeconds: 2
             timeoutSeconds: 2
           securityContext:
@@ -40,12 +38,10 @@ apiVersion: v1
 kind: Service
 metadata:
   name: legacy-api
-  # Sends the traffic through the sidecar from the start. For an API that is already running, follow the guide instead.
-  labels: { oncegate: enabled }
 spec:
   selector: { app: legacy-api }
   ports:
-    - { name: http, port: 80, targetPort: 9000 }
+    - { name: http, port: 80, targetPort: http }
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -57,7 +53,7 @@ spec:
     matchLabels: { app: legacy-api }
 ---
 # Allows traffic to oncegate's proxy port from anywhere, and to its admin port from the monitoring namespace.
-# Kubelet probes are exempt from network policies.
+# The API's own port is closed, so no client can go around oncegate. Kubelet probes are exempt from network policies.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -68,7 +64,7 @@ spec:
   policyTypes: [Ingress]
   ingress:
     - ports:
-        - { port: 8080 }
+        - { port: 9181 }
     - from:
         - namespaceSelector:
             matchLabels: { kubernetes.io/metadata.name: monitoring }

@@ -1,16 +1,5 @@
-# The example API with oncegate as its sidecar, and a Redis as the store. See docs/guides/kubernetes.md.
+# The example API with oncegate, and a Redis as the store. First create the Secret, as in docs/guides/kubernetes.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 
 resources: [../example, redis.yaml]
-components: [../sidecar]
-
-configMapGenerator:
-  - name: oncegate-env
-    literals:
-      - ONCEGATE_STORE=redis://oncegate-redis:6379/0
-      - ONCEGATE_UPSTREAM=http://127.0.0.1:9000
-      - ONCEGATE_HEALTH_URI=/health
-      # The networks of your ingress controller or load balancer, such as 10.0.8.0/24, separated by commas.
-      # X-Forwarded-* headers from other peers are dropped, so the API would see plain HTTP.
-      - ONCEGATE_TRUSTED_PROXIES=

@@ -74,7 +74,7 @@ spec:
   ports:
     - { name: redis, port: 6379, targetPort: redis }
 ---
-# Only the application pods may connect to Redis.
+# Only your API's pods may connect to Redis. Put in one of their labels under `from`.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

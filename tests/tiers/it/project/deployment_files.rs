@@ -10,7 +10,7 @@ use crate::support::{
     encryption::{HASH_KEY, KEY},
     page::starter,
     proxy::run_cli,
-    repo::{read_repo_file, subcommands},
+    repo::{code_blocks, read_repo_file, subcommands},
 };
 
 #[test]
@@ -23,8 +23,8 @@ fn files_name_the_current_versions() {
         ),
         ("Dockerfile", format!("image.version=\"{version}\"")),
         (
-            "docker/kubernetes/sidecar/deployment.yaml",
-            format!("oncegate:{version}\n"),
+            "docker/kubernetes/example/oncegate.yaml",
+            format!("oncegate:{version} "),
         ),
         ("CHANGELOG.md", format!("## [{version}]")),
     ] {
@@ -58,10 +58,16 @@ fn sidecar(value: &Value) -> Option<&Value> {
 }
 
 #[test]
+fn kubernetes_block_is_printed_as_shipped() {
+    let block = read_repo_file("docker/kubernetes/example/oncegate.yaml");
+    assert!(code_blocks("docs/guides/kubernetes.md", "yaml").contains(&block));
+}
+
+#[test]
 fn pod_monitor_scrapes_the_admin_port_of_the_sidecar() {
     let (monitor, patch) = (
         manifest("podmonitor.yaml"),
-        manifest("sidecar/deployment.yaml"),
+        manifest("example/oncegate.yaml"),
     );
     let mut ports = sidecar(&patch).unwrap()["ports"].as_array().unwrap().iter();
     let admin = ports.find(|port| port["containerPort"] == 9180).unwrap();

@@ -159,7 +159,7 @@ fn start_after_a_failed_move_uses_the_old_store() {
 #[test]
 fn encryption_guide_replaces_the_key() {
     let mut terminal = Terminal::with_own_oncegate();
-    let page = Page::guide("encryption");
+    let page = Page::guide("encryption").without("On Kubernetes");
 
     terminal.follow(&page.without("Remove the old key later"));
     terminal.expect("(KEY=after-the-rotation; pay)", EXECUTED);
