@@ -78,7 +78,8 @@ import_python() {
     stdlib=$(/usr/bin/python3 -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')
 
     mkdir -p "$root/tmp" "$root$stdlib"
-    copy_with_libraries "$root" "$python" "$(readlink -f "$(type -P sleep)")" "$stdlib"/lib-dynload/_{ssl,ctypes}.*
+    copy_with_libraries "$root" "$python" /bin/sh "$(readlink -f "$(type -P sleep)")" \
+        "$stdlib"/lib-dynload/_{ssl,ctypes}.*
     ln -s "${python##*/}" "$root/usr/bin/python3"
     tar -C "$stdlib" --exclude './config-*' --exclude './test' --exclude './idlelib' -c . | tar -C "$root$stdlib" -x
     import "$(name_of python)" "$root" --change 'ENV PATH=/usr/bin:/bin'

@@ -17,6 +17,7 @@ spec:
         httpGet: { path: /, port: 8000 }
         periodSeconds: 2
         timeoutSeconds: 30
+      resources: { requests: { cpu: 10m } }
       volumeMounts:
         - { name: workload, mountPath: /srv }
       securityContext:

@@ -32,6 +32,7 @@ spec:
         tcpSocket: { port: 5432 }
         periodSeconds: 2
         timeoutSeconds: 30
+      resources: { requests: { cpu: 50m } }
       volumeMounts:
         - { name: data, mountPath: /tmp }
       securityContext:

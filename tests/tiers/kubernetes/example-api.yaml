@@ -1,4 +1,4 @@
-# Makes the example's API container run workload.py, and lets it kill the sidecar.
+# Makes the example's API container run workload.py, and lets it kill oncegate.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -10,6 +10,7 @@ spec:
       containers:
         - name: api
           command: [python3, /srv/workload.py, api]
+          resources: { requests: { cpu: 10m } }
           volumeMounts:
             - { name: workload, mountPath: /srv }
           securityContext:
