@@ -31,7 +31,10 @@ spec:
           volumeMounts:
             - { name: oncegate, mountPath: /etc/oncegate, readOnly: true }
           startupProbe: { httpGet: { path: /startupz, port: 9180 }, periodSeconds: 2, failureThreshold: 60 }
-          readinessProbe: { httpGet: { path: "/readyz?exclude=store", port: 9180 }, periodSeconds: 2, timeoutSeconds: 2 }
+          readinessProbe:
+            httpGet: { path: "/readyz?exclude=store", port: 9180 }
+            periodSeconds: 2
+            timeoutSeconds: 2
           livenessProbe: { httpGet: { path: /livez, port: 9180 }, timeoutSeconds: 3 }
           resources:
             requests: { cpu: 50m, memory: 64Mi }

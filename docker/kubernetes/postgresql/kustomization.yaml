@@ -14,7 +14,7 @@ patches:
         template:
           spec:
             containers:
-              - name: api   # Kustomize would otherwise make oncegate the first container, which kubectl uses by default.
+              - name: api   # Kustomize would otherwise put oncegate first.
               - name: oncegate
                 env:
                   - { name: ONCEGATE_STORE, value: "postgres://oncegate@postgresql:5432/oncegate" }

@@ -185,7 +185,7 @@ class Bypass(Scenario):
         with self.step("deploy after the undo", site_stays_up):
             self.expect_refusal(self.team.apply, 'Duplicate value: "http"')
 
-            [edit] = blocks("Roll back", "sh")
+            [edit] = blocks("A deploy fails", "sh", "../troubleshooting")
             self.team.shell(f"export KUBE_EDITOR='sed -i /containerPort:/s/8080/9181/'\n{edit}")
             self.team.deploy()
             expect("the last check", self.last_check(), (True, 1))
