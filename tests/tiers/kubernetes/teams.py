@@ -63,7 +63,7 @@ class Team:
 
     def create_config_and_store(self):
         self.shell("".join(blocks("2. Create", "sh")))
-        apply_diff(self.config, *blocks("2. Create", "diff oncegate.toml"))
+        replace_once(self.config, '[upstream]\nurl = "http://127.0.0.1:9000"\n', *blocks("2. Create", "toml fragment"))
         self.raise_store_timeout()
 
         copy, start = blocks("If you have no store", "sh")
