@@ -44,7 +44,21 @@ expect_their_data() {
     expect "the keys in their Redis" cart "$(docker exec "$(container redis)" redis-cli keys '*')"
 }
 
-reload_nginx() { quietly docker exec "$(container proxy)" nginx -s reload; }
+# nginx_worker SERVICE: prints the process ID of the worker that accepts requests.
+nginx_worker() { docker top "$(container "$1")" -o pid,args | awk '/worker process *$/ { print $1 }'; }
+
+# has_replaced_worker SERVICE PID
+has_replaced_worker() { ! nginx_worker "$1" | grep -x "$2"; }
+
+# reload_nginx SERVICE: returns when new requests no longer get the old configuration.
+reload_nginx() {
+    local worker
+    worker=$(nginx_worker "$1")
+    [[ -n $worker ]] || fail "$title: nginx has no worker"
+
+    quietly docker exec "$(container "$1")" sh -c 'kill -HUP 1'
+    wait_until 20 "nginx reloads" has_replaced_worker "$1" "$worker"
+}
 
 # check_out REVISION: does what a deploy script does before it runs Compose.
 check_out() { quietly enter "cp .env ~/shop.env; git checkout --force $1; git clean -ffdx; cp ~/shop.env .env"; }
@@ -227,13 +241,13 @@ cron_lines() {
 
 checked_out() {
     check_out HEAD~
-    reload_nginx
+    reload_nginx proxy
     wait_until 30 "cron reports the proxy" prints 'Payments do not reach oncegate' run_cron_line curl
     expect_failure 1 '201 Created' follow_console "$(printed "$guide" replayed)" ''
     count_readers_order
 
     check_out -
-    reload_nginx
+    reload_nginx proxy
     restart_oncegate
     wait_until 30 "cron is silent" prints '' run_cron_lines
     follow_console "$ pay $public/api/payments
@@ -411,7 +425,7 @@ removed() {
 
     start_slow_order last
     quietly enter 'git checkout HEAD~ nginx.conf'
-    reload_nginx
+    reload_nginx proxy
     expect "the running payment" "201 executed last" "$(response_to last)"
 
     expect_failure 1 '"lost"' follow "$operations" 'Resolve the unknown outcomes'
@@ -470,7 +484,7 @@ moved_in() {
     quietly enter "$move"
     wait_until_ready
     point_nginx_at_oncegate
-    reload_nginx
+    reload_nginx proxy
     wait_until 30 "cron is silent" prints '' run_cron_lines
     expect "the retry" "201 replayed before-move" "$(retry_order before-move)"
     expect_ledger

@@ -84,19 +84,6 @@ expect_order() {
 
 # ---- nginx
 
-# Prints the process ID of the worker that accepts requests.
-web_worker() { docker top "$(container web)" -o pid,args | awk '/worker process *$/ { print $1 }'; }
-
-has_replaced_worker() { ! web_worker | grep -x "$1"; }
-
-# Returns when the old configuration is no longer in use.
-reload_web() {
-    local worker
-    worker=$(web_worker)
-    quietly docker kill --signal HUP "$(container web)"
-    wait_until 20 "nginx reloads" has_replaced_worker "$worker"
-}
-
 redirect_target() { status_at "$public/redirect" -w '%{redirect_url}'; }
 
 nginx_with_prefix() {
@@ -120,7 +107,7 @@ nginx_on_the_host() {
 
     replace host.conf 127.0.0.1:8080 "$(quoted "$proxies_page" 127.0.0.1)"
     replace host.conf 'location / {' "location / { $(nginx_headers)"
-    reload_web
+    reload_nginx web
     enforce_and_check
     stop_visitor
     remove_site
@@ -183,11 +170,11 @@ php_failed() {
     # PHP pays, and passes the request to a pool that nginx cannot reach. Only the second connection has failed.
     replace private.conf '127.0.0.1:1;' '127.0.0.1:1; error_page 502 = @no_response;'
     replace private.conf 'read_timeout 15m' 'read_timeout 2s'
-    reload_web
+    reload_nginx web
     expect_unknown redirected '"header": "X-Accel-Redirect: /other-pool"'
     expect_unknown timed-out '"seconds": 4'
     replace private.conf 'read_timeout 2s' 'read_timeout 15m'
-    reload_web
+    reload_nginx web
 
     start_slow_order container-killed
     quietly docker kill "$(container php-fpm)"
@@ -205,12 +192,12 @@ php_unreachable() {
         order=${address%:*}
         rule="if (\$request_method = POST) { set \$php $address; }"
         replace private.conf 'php-fpm:9000;' "php-fpm:9000; $rule"
-        reload_web
+        reload_nginx web
         start_order "$order"
         expect "the payment to $address" "503 released " "$(response_to "$order")"
 
         replace private.conf "$rule" ''
-        reload_web
+        reload_nginx web
         expect "its retry" "201 executed $order" "$(retry_order "$order")"
     done
     expect_ledger
@@ -219,7 +206,7 @@ php_unreachable() {
 # By default, nginx resends a PUT.
 php_replicas() {
     quietly compose up --detach --no-deps --no-recreate --scale php-fpm=2 php-fpm
-    reload_web
+    reload_nginx web
     wait_until 30 "both replicas serve" both_replicas_serve
 
     expect "the response" 502 "$(status_at -X PUT "$public/api/payments" -H 'Authorization: Bearer alice' \
