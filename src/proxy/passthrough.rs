@@ -22,7 +22,7 @@ use self::{
 use super::{
     Proxy,
     access_log::{AccessLog, CallLog},
-    body::Body,
+    body::{Body, Upload},
     reply::problem::{Problem, cause},
     request::{RequestContext, client::HalfCloseGrace, validate::ProtocolError},
 };
@@ -59,7 +59,7 @@ pub(super) enum OnDisconnect {
 
 /// Returns the pending protocol upgrade, such as WebSocket, if the request validly asks for one.
 /// Nothing is tunnelled until the upstream responds with 101.
-pub(super) fn take_upgrade<B>(request: &mut Request<B>) -> Option<OnUpgrade> {
+pub(super) fn take_upgrade(request: &mut Request<impl Upload>) -> Option<OnUpgrade> {
     // Always remove the upgrade handle from the request. Otherwise the forwarded head would keep
     // the client's socket open. hyper adds one to each HTTP/1.1 request that has `Upgrade`.
     let upgrade = request.extensions_mut().remove::<OnUpgrade>()?;
@@ -67,8 +67,14 @@ pub(super) fn take_upgrade<B>(request: &mut Request<B>) -> Option<OnUpgrade> {
     asks_for_upgrade(request).then_some(upgrade)
 }
 
-fn asks_for_upgrade<B>(request: &Request<B>) -> bool {
+fn asks_for_upgrade(request: &Request<impl Upload>) -> bool {
     if request.version() != Version::HTTP_11 {
+        return false;
+    }
+
+    // Some servers, such as uvicorn, skip the body of a request that offers an upgrade. They then
+    // parse it as the next request.
+    if !request.body().is_end_stream() {
         return false;
     }
 

@@ -110,6 +110,17 @@ fn is_record_id(name: &HeaderName) -> bool {
     is_same_name(name.as_str(), RECORD_ID)
 }
 
+/// Returns whether some server takes a body's length from the header `name`. If the proxy does not,
+/// that server would parse a part of the body as the next request.
+///
+/// CGI-style servers accept spellings with underscores. To old versions of gunicorn, the obsolete
+/// `Sec-WebSocket-Key1` means a body of eight bytes.
+fn may_set_body_length(name: &HeaderName) -> bool {
+    ["content-length", "transfer-encoding", "sec-websocket-key1"]
+        .into_iter()
+        .any(|known| is_same_name(name.as_str(), known))
+}
+
 /// The header names listed in `Connection`, in lower case. These headers are hop-by-hop and must
 /// not be forwarded.
 #[derive(Clone, Debug, Default)]
@@ -212,6 +223,7 @@ fn upgrade_header(
 /// - `Host` follows [`Settings::host`].
 /// - Hop-by-hop headers and `Idempotency-Record-Id` are removed, and `CDN-Loop` and the forwarding
 ///   headers are added.
+/// - Nonstandard headers that [may set the body's length](may_set_body_length) are removed.
 /// - `Max-Forwards` is decremented for `OPTIONS`.
 ///
 /// `Content-Length` and `Transfer-Encoding` are left for [`super::Connection::send`] to set.
@@ -289,6 +301,7 @@ fn must_remove_from_request(
             is_hop_by_hop(name)
                 || nominated.contains(name)
                 || is_record_id(name)
+                || may_set_body_length(name)
                 || forwarded::is_spoofed(name, hop)
         }
     }

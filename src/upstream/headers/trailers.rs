@@ -12,7 +12,10 @@ use oncegate_core::idempotency::{
     message::request::{filter_headers, is_same_name},
 };
 
-use super::{FRAMING, NominatedHeaders, forwarded, is_hop_by_hop, is_one_of, is_record_id};
+use super::{
+    FRAMING, NominatedHeaders, forwarded, is_hop_by_hop, is_one_of, is_record_id,
+    may_set_body_length,
+};
 
 /// Some upstreams merge trailers into the headers. These names would then override headers that the
 /// proxy has checked.
@@ -90,6 +93,7 @@ impl TrailerFilter {
             || self.is_configured(name)
             || forwarded::is_forwarding(name)
             || is_record_id(name)
+            || may_set_body_length(name)
             // Method overrides and names such as `SOAPAction` choose the operation. As headers they
             // are part of the fingerprint, which a trailer would bypass.
             || selects_operation(name.as_str());
@@ -128,6 +132,7 @@ mod tests {
             "x-forwarded-for: x",
             "x_forwarded_for: x",
             "content-length: 1",
+            "content_length: 1",
             "transfer-encoding: chunked",
             "host: x",
             "te: x",

@@ -145,14 +145,68 @@ fn ambiguous_framing_never_yields_a_second_request() {
                     framing[0] == "chunked" || framing[0].bytes().all(|byte| byte.is_ascii_digit()),
                     "{framing:?}"
                 );
-                assert_eq!(
-                    request.headers("transfer_encoding").len(),
-                    usize::from(headers.contains("Transfer_"))
-                );
+                assert_eq!(request.header("transfer_encoding"), None);
             }
         }
     }
     assert_eq!(proxy.send(&Req::get("/after")).status, 200);
+}
+
+#[test]
+fn headers_that_a_server_could_take_for_the_length_are_removed() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        exchange.respond(200, &[], br#"{"id": 1}"#)
+    }));
+    let proxy = Proxy::builder(&upstream)
+        .defaults("scope = ['forward-auth']")
+        .defaults("forward_auth = { request = 'GET /me', identity = 'json:/id' }")
+        .start();
+
+    for name in [
+        "Content_Length",
+        "Transfer_Encoding",
+        "Sec-WebSocket-Key1",
+        "sec_websocket_key1",
+    ] {
+        for request in [Req::get("/"), Req::post("/"), Req::pay(name)] {
+            assert_eq!(proxy.send(&request.header(name, "canary")).status, 200);
+        }
+    }
+
+    // Each payment also has a lookup.
+    assert_eq!(upstream.requests().len(), 16);
+    assert!(!String::from_utf8_lossy(&upstream.bytes()).contains("canary"));
+}
+
+#[test]
+fn only_a_request_without_a_body_offers_an_upgrade() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).start();
+
+    for (rest, body, is_offered) in [
+        ("\r\n", "", true),
+        ("Content-Length: 0\r\n\r\n", "", true),
+        ("Content-Length: 1\r\n\r\na", "a", false),
+        (
+            "Transfer-Encoding: chunked\r\n\r\n1\r\na\r\n0\r\n\r\n",
+            "a",
+            false,
+        ),
+        ("Transfer-Encoding: chunked\r\n\r\n0\r\n\r\n", "", false),
+    ] {
+        for method in ["GET", "POST"] {
+            let request = format!(
+                "{method} / HTTP/1.1\r\nHost: a\r\nConnection: upgrade\r\nUpgrade: x\r\n{rest}"
+            );
+            proxy.send_raw(&request).response().assert_unmarked(201);
+
+            let received = upstream.last_request();
+            assert_eq!(received.body.bytes, body.as_bytes(), "{request}");
+            for name in ["connection", "upgrade"] {
+                assert_eq!(received.header(name).is_some(), is_offered, "{request}");
+            }
+        }
+    }
 }
 
 #[test]
