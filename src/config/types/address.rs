@@ -81,6 +81,12 @@ fn parse_upstream_address(
     let authority_len = rest.find(['/', '?', '#']).unwrap_or(rest.len());
     let (authority, path) = rest.split_at(authority_len);
 
+    // This is nginx's spelling, in which a second colon ends the socket's path.
+    if authority == "unix:" && path.starts_with('/') {
+        let socket = path.split_once(':').map_or(path, |(socket, _uri)| socket);
+        let message = format!("the URL of a Unix socket must not start with `{scheme}://`");
+        return Err(ParseError::new(message).hint(format!("use `unix:{socket}`")));
+    }
     if authority.contains('@') {
         let hint = "remove them; oncegate forwards only the client's own credentials";
         return Err(ParseError::new("the URL must not contain a user or password").hint(hint));
@@ -365,6 +371,16 @@ mod tests {
         ] {
             assert_eq!(parse::<Target>(text), Err(message.to_owned()), "{text}");
         }
+    }
+
+    #[test]
+    fn socket_in_the_spelling_of_nginx_gets_ours_as_a_hint() {
+        for text in ["http://unix:/run/api.sock", "http://unix:/run/api.sock:/"] {
+            let error = Target::parse(text).unwrap_err();
+            assert_eq!(error.hint.unwrap(), "use `unix:/run/api.sock`", "{text}");
+        }
+
+        assert_eq!(parse::<Target>("http://unix:81/"), Ok(tcp("unix", 81)));
     }
 
     #[test]
