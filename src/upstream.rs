@@ -71,6 +71,10 @@ use crate::BoxError;
 /// A connection that has been idle for longer is never reused, with either HTTP version.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Takes the place of an `upstream.idle_reuse` of zero on HTTP/2. Its framing keeps requests apart,
+/// so its connections are always shared.
+const DEFAULT_HTTP2_IDLE_REUSE: Duration = Duration::from_secs(1);
+
 /// The body of an upstream request. Its `size_hint` and `is_end_stream` determine the framing
 /// headers.
 pub(crate) type RequestBody = UnsyncBoxBody<Bytes, BoxError>;
@@ -80,9 +84,9 @@ pub(crate) type RequestBody = UnsyncBoxBody<Bytes, BoxError>;
 pub enum Freshness {
     /// Reuse any pooled connection. The HTTP/1.1 pool always applies `upstream.idle_reuse` itself.
     Any,
-    /// Like `Any`, but an HTTP/2 connection must have received data within `upstream.idle_reuse`.
-    /// The upstream may be about to close a connection that has been idle for longer, so use this
-    /// for a request that is not safe to repeat.
+    /// Like `Any`, but an HTTP/2 connection must have received data recently (see
+    /// [`Settings::idle_reuse`]). The upstream may be about to close a connection that has been
+    /// idle for longer, so use this for a request that is not safe to repeat.
     Recent,
     /// Always use a new connection.
     New,
@@ -321,7 +325,7 @@ impl Upstream {
         purpose: ConnectionPurpose,
         last_address: &LastAddress,
     ) -> Result<Connection, ConnectError> {
-        // Most requests reuse a connection, and should not pay for a large future. The block drops
+        // A request that reuses a connection should not pay for a large future. The block drops
         // its variables before the `await`, and the future that connects is boxed.
         let connecting = {
             let requirements = Requirements {
@@ -373,6 +377,7 @@ impl Upstream {
     fn reuse_for(&self, freshness: Freshness) -> Reuse {
         let max_http2_idle = match freshness {
             Freshness::Any => IDLE_TIMEOUT,
+            Freshness::Recent if self.settings.idle_reuse.is_zero() => DEFAULT_HTTP2_IDLE_REUSE,
             Freshness::Recent => self.settings.idle_reuse,
             Freshness::New => return Reuse::Forbidden,
         };

@@ -174,10 +174,10 @@ pub(super) struct Upstream {
     /// `retention`.
     #[schemars(extend("default" = "15m"))]
     pub(super) max_execution: Located<BoundedDuration<1>>,
-    /// Time for which the upstream must have kept a connection open and idle before oncegate reuses
-    /// HTTP/1.1 connections. It then reuses a connection only within half of this time. With `0s`,
-    /// it closes each connection after its response.
-    #[schemars(extend("default" = "1s"))]
+    /// Time for which the upstream must keep an idle HTTP/1.1 connection open before oncegate
+    /// reuses connections. With `0s`, each request gets its own. Read about
+    /// [the risks](http.md#upstream-connections) before you raise it.
+    #[schemars(extend("default" = "0s"))]
     pub(super) idle_reuse: Located<BoundedDuration<0>>,
     /// Maximum number of concurrent protected upstream requests. A request also counts while its
     /// outcome is being written to the store. A further request waits up to `connect_timeout`, and

@@ -13,7 +13,8 @@
 //! There are two other ways to avoid `TIME_WAIT`: closing with a TCP reset, and sending
 //! `Connection: close` so that the upstream closes first. Both can lose the body of a request that
 //! the upstream answers before reading it. A reset discards data in transit, and with `Connection:
-//! close` the upload ends with the response.
+//! close` the upload ends with the response. That header also makes Jetty 9 stop using chunks, so a
+//! truncated response would look complete, and be replayed.
 
 use std::{
     collections::VecDeque,

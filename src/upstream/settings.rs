@@ -27,7 +27,8 @@ pub struct Settings {
     pub max_execution: Duration,
     /// HTTP/1.1 connections are reused only after the upstream has been seen to keep an idle one
     /// open for this long (see `http1::pool`). Zero disables their reuse. On HTTP/2, a request that
-    /// is not safe to repeat reuses only a connection that has received data within this time.
+    /// is not safe to repeat reuses only a connection that has received data within this time, or
+    /// within a second if this is zero.
     pub idle_reuse: Duration,
     /// Maximum number of concurrent protected requests.
     pub max_connections: usize,

@@ -28,7 +28,7 @@ const UNREACHABLE: Expected = (502, "upstream-unreachable", "not-executed");
 
 fn never_sent(backend: &Backend) {
     let upstream = Upstream::payments();
-    let proxy = backend.proxy(&upstream).start();
+    let proxy = backend.proxy(&upstream).reuse_connections().start();
 
     // Connection refused, followed by recovery.
     upstream.stop();
@@ -179,7 +179,7 @@ fn connection_lost(backend: &Backend) {
         ),
     ];
     let upstream = Upstream::payments();
-    let proxy = backend.proxy(&upstream).start();
+    let proxy = backend.proxy(&upstream).reuse_connections().start();
     for (name, response) in responses {
         upstream.set_script(Script::on_request(|exchange| {
             exchange.execute();

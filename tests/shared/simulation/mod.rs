@@ -100,6 +100,7 @@ pub(crate) fn recover_and_check(
         upstream_requests,
         injected: faults,
         behavior_counts: deployment.upstream.behavior_counts(),
+        reuses: deployment.upstream.reuses(),
         violations,
         false_quarantines: deployment.reported_losses(),
         unexpected_requests: deployment.upstream.unexpected_requests(),

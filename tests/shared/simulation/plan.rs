@@ -191,6 +191,14 @@ impl Plan {
         }
     }
 
+    /// Turns on the reuse of upstream connections, with `idle_reuse` set to a time such as `1s`.
+    pub(crate) fn with_reuse(mut self, idle_reuse: &str) -> Self {
+        let line = format!("idle_reuse = '{idle_reuse}'");
+        self.config.push(("upstream".to_owned(), line));
+        self.name += ", connection reuse";
+        self
+    }
+
     /// Removes all faults and sets the upstream's behaviour.
     pub(crate) fn without_faults(self, behaviors: BehaviorMix) -> Self {
         Self {

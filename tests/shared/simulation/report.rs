@@ -23,6 +23,8 @@ pub(crate) struct Report {
     pub(crate) upstream_requests: Vec<UpstreamRequest>,
     pub(crate) injected: Vec<InjectedFault>,
     pub(crate) behavior_counts: HashMap<Behavior, usize>,
+    /// The number of requests that reached the upstream on a reused connection.
+    pub(crate) reuses: usize,
     pub(crate) violations: Vec<Violation>,
     /// The log lines that report data loss, which no fault causes.
     pub(crate) false_quarantines: Vec<String>,
@@ -428,6 +430,7 @@ impl Display for Report {
             .collect();
         behavior_counts.sort();
         writeln!(f, "  upstream: {}", behavior_counts.join(", "))?;
+        writeln!(f, "  requests on reused connections: {}", self.reuses)?;
         let mut by_rule: BTreeMap<Rule, usize> = BTreeMap::new();
         for violation in &self.violations {
             *by_rule.entry(violation.rule).or_default() += 1;

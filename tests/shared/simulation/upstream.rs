@@ -63,6 +63,7 @@ struct RequestLog {
     request_counts: HashMap<(Operation, u8), u64>,
     behavior_counts: HashMap<Behavior, usize>,
     unexpected_requests: Vec<String>,
+    reuses: usize,
 }
 
 impl RecordingUpstream {
@@ -114,6 +115,11 @@ impl RecordingUpstream {
     /// Describes the received requests that do not match anything a client sent.
     pub(crate) fn unexpected_requests(&self) -> Vec<String> {
         self.shared.log.lock().unwrap().unexpected_requests.clone()
+    }
+
+    /// Returns the number of requests that were not the first on their connection.
+    pub(crate) fn reuses(&self) -> usize {
+        self.shared.log.lock().unwrap().reuses
     }
 
     pub(crate) fn behavior_counts(&self) -> HashMap<Behavior, usize> {
@@ -241,7 +247,12 @@ impl Connection<'_> {
         self.reader.skip_recording = true;
         // Pooled connections can stay idle for a long time.
         self.reader.socket().set_read_timeout(None);
+
+        let mut is_reused = false;
         while let Some(head) = self.reader.head() {
+            self.shared.log.lock().unwrap().reuses += usize::from(is_reused);
+            is_reused = true;
+
             match self.serve(&head) {
                 Next::KeepAlive(None) => {}
                 Next::KeepAlive(Some(idle)) => {

@@ -138,6 +138,11 @@ impl ProxyBuilder {
         self.defaults("outcome.release_if = ['json:/error=throttled']")
     }
 
+    /// Turns on the pool of HTTP/1.1 connections. See [`Proxy::wait_for_reuse`].
+    pub fn reuse_connections(self) -> Self {
+        self.set("upstream", "idle_reuse = '1s'")
+    }
+
     /// Adds a `[[route]]`.
     pub fn route(mut self, lines: &str) -> Self {
         self.routes.push(lines.to_owned());

@@ -123,7 +123,9 @@ fn assert_nothing_is_lost(
         .assert_unmarked(201);
 
     let (relay, accepted) = start_relay(port.address);
-    let proxy = ProxyBuilder::new(&format!("http://{relay}")).start();
+    let proxy = ProxyBuilder::new(&format!("http://{relay}"))
+        .reuse_connections()
+        .start();
     // These surround the times at which oncegate stops reusing a connection and has its evidence.
     let mut pauses = vec![0, 1000, 0, 480, 500, 980];
     if let Connections::ClosedAfter(timeout) | Connections::KeptFor(timeout) = connections {

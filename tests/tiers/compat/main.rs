@@ -15,6 +15,7 @@ mod console;
 mod cors;
 mod credentials;
 mod express;
+mod fastapi;
 mod give_up;
 mod matrix;
 mod mcp;

@@ -39,6 +39,7 @@ fn assert_attack_fails(command: fn(SocketAddr) -> Command, attack: &Req) {
     let proxy = ProxyBuilder::new(&format!("http://{}", port.address))
         .defaults("scope = ['forward-auth']")
         .defaults("forward_auth = { request = 'GET /me', identity = 'json:/id' }")
+        .reuse_connections()
         .start();
 
     let connection = || {

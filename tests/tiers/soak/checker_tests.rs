@@ -587,6 +587,7 @@ fn run_with_too_little_coverage_is_rejected() {
         upstream_requests: vec![executed(0, 1)],
         injected: injected.to_vec(),
         behavior_counts: std::collections::HashMap::new(),
+        reuses: 0,
         violations: Vec::new(),
         false_quarantines: Vec::new(),
         unexpected_requests: Vec::new(),

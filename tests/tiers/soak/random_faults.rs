@@ -68,10 +68,18 @@ fn run_with_faults(plan: Plan) -> Report {
 
 #[test]
 fn guarantee_holds_on_redis() {
-    run_with_faults(Plan {
+    let report = run_with_faults(Plan {
         operations: 10_000,
         ..Plan::redis()
     });
+    assert_eq!(report.reuses, 0);
+}
+
+#[test]
+fn guarantee_holds_with_connection_reuse() {
+    // With a short time, an instance starts to reuse connections before the next fault pauses that.
+    let report = run_with_faults(Plan::redis().with_reuse("200ms"));
+    assert!(report.reuses > 0);
 }
 
 #[test]
@@ -191,9 +199,18 @@ fn no_unknown_outcomes_without_faults() {
 }
 
 #[test]
+fn connection_reuse_alone_causes_no_unknown_outcomes() {
+    let plan = Plan::redis().with_reuse("1s");
+    let report = run_without_faults(plan, "no fault", BehaviorMix::healthy());
+
+    assert_eq!(report.unknown().0, 0);
+    assert!(report.reuses > 0);
+}
+
+#[test]
 fn idle_connection_closes_rarely_cause_unknown_outcomes() {
     let report = run_without_faults(
-        Plan::redis(),
+        Plan::redis().with_reuse("1s"),
         "idle connections closed",
         BehaviorMix::closing_idle(),
     );

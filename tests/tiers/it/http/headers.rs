@@ -16,6 +16,13 @@ fn start() -> (Upstream, Proxy) {
     (upstream, proxy)
 }
 
+fn start_with_reuse() -> (Upstream, Proxy) {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).reuse_connections().start();
+    proxy.wait_for_reuse();
+    (upstream, proxy)
+}
+
 #[test]
 fn request_header_case_and_order_are_preserved() {
     let (upstream, proxy) = start();
@@ -607,8 +614,7 @@ fn bad_upstream_framing_does_not_reach_the_client() {
 
     // Extra bytes after a response must not be used as the next response. Send them in the same
     // write: once the connection is reused, they would be indistinguishable from a real response.
-    let (upstream, proxy) = start();
-    proxy.wait_for_reuse();
+    let (upstream, proxy) = start_with_reuse();
 
     upstream.set_script(Script::on_request(|exchange| {
         exchange.send(
@@ -624,8 +630,7 @@ fn bad_upstream_framing_does_not_reach_the_client() {
 
 #[test]
 fn bodyless_responses_keep_the_connection_usable() {
-    let (upstream, proxy) = start();
-    proxy.wait_for_reuse();
+    let (upstream, proxy) = start_with_reuse();
 
     let mut client = proxy.connect();
     upstream.set_script(Script::on_request(|exchange| {

@@ -140,7 +140,7 @@ fn address_that_resets_gives_one_warning() {
 #[test]
 fn reset_of_a_reused_connection_gives_one_warning() {
     let upstream = Upstream::payments();
-    let proxy = builder(&[&upstream]).start();
+    let proxy = builder(&[&upstream]).reuse_connections().start();
     proxy.wait_for_reuse();
     upstream.set_script(Script::on_reused(|exchange| exchange.reset()));
 

@@ -119,7 +119,6 @@ fn credential_is_sent_with_a_probe_but_never_logged_or_stored() {
     upstream.set_script(by_method(lose_response, |exchange| {
         exchange.respond(200, &[], b"paid")
     }));
-    upstream.close_idle();
     proxy
         .send_until_not(&request, "outcome-unknown")
         .assert_replayed(200);

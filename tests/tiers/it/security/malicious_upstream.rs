@@ -81,7 +81,7 @@ fn extra_response_is_not_delivered_to_the_next_caller() {
         );
         exchange.send(&[message.as_bytes(), extra_response].concat());
     }));
-    let proxy = Proxy::builder(&upstream).start();
+    let proxy = Proxy::builder(&upstream).reuse_connections().start();
     proxy.wait_for_reuse();
 
     for number in 0..20 {

@@ -32,7 +32,9 @@ fn requests_are_spread_over_pooled_connections() {
         Upstream::payments(),
         Upstream::start_unix(dir.path().join("api.sock"), Script::pay()),
     ];
-    let proxy = builder(&upstreams.each_ref().map(Upstream::url)).start();
+    let proxy = builder(&upstreams.each_ref().map(Upstream::url))
+        .reuse_connections()
+        .start();
     proxy.wait_for_reuse();
 
     pay(&proxy, "k", 26);
@@ -277,7 +279,9 @@ fn sent_request_never_moves() {
     for (method, has_key, attempts) in [("POST", true, 1), ("POST", false, 1), ("GET", false, 2)] {
         let upstreams =
             [(); 2].map(|()| Upstream::start(Script::on_request(|exchange| exchange.close())));
-        let proxy = builder(&upstreams.each_ref().map(Upstream::url)).start();
+        let proxy = builder(&upstreams.each_ref().map(Upstream::url))
+            .reuse_connections()
+            .start();
 
         let mut sent = 0;
         proxy.wait_until("a request fails on a reused connection", || {

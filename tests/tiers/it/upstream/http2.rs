@@ -706,9 +706,7 @@ fn unresponsive_connection_gets_no_new_requests() {
             peer.execute()
         }
     });
-    let proxy = proxy_builder(&upstream)
-        .set("upstream", "idle_reuse = \"1s\"")
-        .start();
+    let proxy = proxy_builder(&upstream).start();
 
     proxy.send(&Req::pay("k1")).assert_executed(201);
     let hanging = Req::pay("hangs").begin(proxy.address());

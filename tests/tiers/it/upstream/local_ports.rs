@@ -22,7 +22,7 @@ const PORTS: usize = 4096;
 /// takes it for a remote address.
 fn remote_without_reuse(upstream: SocketAddr) -> ProxyBuilder {
     let url = format!("http://0.0.0.0:{}", upstream.port());
-    ProxyBuilder::new(&url).set("upstream", "idle_reuse = '0s'")
+    ProxyBuilder::new(&url)
 }
 
 /// Answers one request on each of `count` connections, and lets the proxy close first, which leaves

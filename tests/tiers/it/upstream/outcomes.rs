@@ -263,7 +263,7 @@ fn request_that_times_out_before_its_first_byte_is_written_is_not_executed() {
     let listener = UnixListener::bind(&path).unwrap();
     listener.set_nonblocking(true).unwrap();
     let proxy = ProxyBuilder::new(&format!("unix:{}", path.display()))
-        .set("upstream", "idle_reuse = \"1s\"")
+        .reuse_connections()
         .set("upstream", "response_timeout = \"1s\"")
         .set("upstream", "max_execution = \"1s\"")
         .start();

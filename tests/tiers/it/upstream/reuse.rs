@@ -79,21 +79,38 @@ fn only_one_connection_stays_open_until_there_is_evidence() {
 }
 
 #[test]
-fn zero_closes_every_connection() {
-    let upstream = Upstream::payments();
+fn by_default_every_request_and_lookup_has_its_own_connection() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        if exchange.request.target == "/me" {
+            exchange.respond(200, &[], br#"{"id": 1}"#);
+        } else {
+            exchange.pay();
+        }
+    }));
     let proxy = Proxy::builder(&upstream)
-        .set("upstream", "idle_reuse = '0s'")
+        .defaults("scope = ['forward-auth']")
+        .defaults("forward_auth = { request = 'GET /me', identity = 'json:/id' }")
         .start();
 
-    parallel(8, |client| {
-        for number in 0..10 {
-            pay_on_new_connections(&proxy, &upstream, &format!("k{client}-{number}"));
-            proxy.send(&Req::get("/")).assert_unmarked(201);
-        }
-    });
+    // A pool would start to reuse connections when it closes its first one.
+    proxy.send(&Req::get("/")).assert_unmarked(201);
+    upstream.wait_closed(0);
 
-    assert_eq!(upstream.connections(), 240);
-    (0..240).for_each(|index| upstream.wait_closed(index));
+    // Each round has four requests, including the lookup.
+    for number in 0..20 {
+        pay_on_new_connections(&proxy, &upstream, &format!("k{number}"));
+        proxy.send(&Req::get("/")).assert_unmarked(201);
+    }
+
+    assert_eq!(
+        (upstream.requests().len(), upstream.connections()),
+        (81, 81)
+    );
+    for request in upstream.requests() {
+        // `Connection: close` would change how some servers read and frame a message.
+        assert_eq!(request.header("connection"), None);
+        upstream.wait_closed(request.connection);
+    }
 }
 
 #[test]
@@ -127,7 +144,7 @@ fn request_lost_on_a_reused_connection_is_logged_and_pauses_reuse() {
         (false, "upstream-unreachable", ""),
     ] {
         let upstream = Upstream::start(Script::on_reused(|exchange| exchange.close()));
-        let proxy = Proxy::builder(&upstream).start();
+        let proxy = Proxy::builder(&upstream).reuse_connections().start();
         let request = |key: &str| {
             if has_key {
                 Req::pay(key)
@@ -159,7 +176,7 @@ fn body_that_may_be_unread_closes_its_connection_and_does_not_pause_reuse() {
     let upstream = Upstream::start(Script::on_request(|exchange| {
         exchange.respond(exchange.request.target[1..].parse().unwrap(), &[], b"");
     }));
-    let proxy = Proxy::builder(&upstream).start();
+    let proxy = Proxy::builder(&upstream).reuse_connections().start();
 
     for request in [
         Req::post("/402").auth("a").key("k"),
@@ -183,7 +200,7 @@ fn body_that_may_be_unread_closes_its_connection_and_does_not_pause_reuse() {
 #[test]
 fn announced_closes_and_failures_of_other_kinds_do_not_pause_reuse() {
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).start();
+    let proxy = Proxy::builder(&upstream).reuse_connections().start();
 
     let responses = [
         (

@@ -47,7 +47,9 @@ fn assert_unreachable(builder: &ProxyBuilder, upstream: &Upstream, message: &str
 #[test]
 fn upstream_certificate_must_be_trusted() {
     let (authority, upstream) = tls_upstream(false);
-    let trusted = proxy_builder(&upstream, &ca_setting(&authority)).start();
+    let trusted = proxy_builder(&upstream, &ca_setting(&authority))
+        .reuse_connections()
+        .start();
 
     for index in 0..3 {
         let request = Req::pay(&format!("k{index}"));
@@ -255,7 +257,9 @@ fn body_that_ends_early_or_with_a_reset_is_truncated() {
 #[test]
 fn close_without_a_response_is_unknown_unless_the_connection_was_idle() {
     let (authority, upstream) = tls_upstream(false);
-    let proxy = proxy_builder(&upstream, &ca_setting(&authority)).start();
+    let proxy = proxy_builder(&upstream, &ca_setting(&authority))
+        .reuse_connections()
+        .start();
 
     for (key, response) in [("nothing", ""), ("head", "HTTP/1.0 201 Created\r\n")] {
         upstream.set_script(close_after(response));

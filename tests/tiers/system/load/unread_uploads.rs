@@ -49,7 +49,9 @@ fn early_response_is_stored() {
     }));
     let proxy = Proxy::builder(&upstream)
         .defaults("max_request_body = \"32MiB\"")
+        .reuse_connections()
         .start();
+    proxy.wait_for_reuse();
 
     let request = Req::pay("early").body(vec![b'x'; 8 << 20]);
     for status in ["executed", "replayed"] {
@@ -86,13 +88,17 @@ const LARGE: usize = 16 << 20;
 
 #[test]
 fn upload_continues_after_early_response() {
-    for status in [202, 303] {
+    for (status, has_reuse) in [(202, false), (303, false), (202, true), (303, true)] {
         let (upstream, latch) = late_reading_upstream(status, LARGE);
-        let proxy = Proxy::builder(&upstream)
-            .defaults("max_request_body = \"32MiB\"")
-            .start();
+        let builder = Proxy::builder(&upstream).defaults("max_request_body = \"32MiB\"");
         let request = Req::pay("k1").body(vec![b'x'; LARGE]);
-        proxy.wait_for_reuse();
+        let proxy = if has_reuse {
+            let proxy = builder.reuse_connections().start();
+            proxy.wait_for_reuse();
+            proxy
+        } else {
+            builder.start()
+        };
 
         proxy.send(&request).assert_executed(status);
         let first = upstream.last_request().connection;

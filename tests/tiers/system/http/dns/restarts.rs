@@ -40,8 +40,7 @@ impl Site {
 
     /// Returns a configuration in which each request connects, and so notices a stopped API.
     fn builder(&self) -> ProxyBuilder {
-        let builder = self.network.proxy(&self.network.url("http"));
-        builder.set("upstream", "idle_reuse = '0s'")
+        self.network.proxy(&self.network.url("http"))
     }
 
     fn start_api(&self, address: &str) -> Host {
