@@ -26,6 +26,9 @@ PLAIN = {
     "log.format": "json",
 }
 
+# Without this setting, oncegate opens an upstream connection for each request.
+WITH_REUSE = {"upstream.idle_reuse": "1s"}
+
 
 @dataclass(kw_only=True)
 class Proxy(Server):
@@ -56,8 +59,9 @@ class Testbed(Workspace):
         instance = Oncegate(self, self.binary, settings | addresses, workers)
 
         # oncegate reuses connections once one has been idle for the second of `upstream.idle_reuse`.
-        Request("GET", SMALL.path).send(instance.port)
-        time.sleep(1.2)
+        if "upstream.idle_reuse" in settings:
+            Request("GET", SMALL.path).send(instance.port)
+            time.sleep(1.2)
 
         return Proxy(
             instance.process,

@@ -41,7 +41,7 @@ impl Runner<'_> {
     pub(crate) fn count(&self, workload: Workload) -> Result<u64> {
         let upstream = Upstream::start(workload.response())?;
         let config_file = self.directory.join("oncegate.toml");
-        let configuration = self.configuration(workload, &upstream) + &workload.routes();
+        let configuration = workload.configure(self.configuration(workload, &upstream));
         fs::write(&config_file, configuration)?;
 
         let output = tempfile::tempdir_in(self.directory)?;

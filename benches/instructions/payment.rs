@@ -11,8 +11,8 @@ const REQUEST: &str = include_str!("../payment/request.http");
 const RESPONSE: &str = include_str!("../payment/response.http");
 const CONFIGURATION: &str = include_str!("../../src/cli/init/oncegate.toml");
 
-pub(crate) fn request(key: u32) -> String {
-    let end_of_head = format!("\nIdempotency-Key: 8e03978e-40d5-43e8-bc93-{key:012}\n\n");
+pub(crate) fn request(run: u16, key: u32) -> String {
+    let end_of_head = format!("\nIdempotency-Key: 8e03978e-{run:04x}-43e8-bc93-{key:012}\n\n");
     with_crlf(&REQUEST.replace("\n\n", &end_of_head))
 }
 

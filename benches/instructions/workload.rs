@@ -37,6 +37,8 @@ pub(crate) enum RequestKind {
 pub(crate) struct Workload {
     pub(crate) store: Store,
     kind: RequestKind,
+    /// Whether the proxy reuses its upstream connections, which it does not by default.
+    has_reuse: bool,
 }
 
 pub(crate) const BATCHES: u32 = 31;
@@ -49,45 +51,51 @@ const BODY: &str = concat!(
 /// The upstream blocks on this path until [`Upstream::release`] is called.
 const HELD_PATH: &str = "/held";
 
-/// The proxy reuses upstream connections once one has stayed idle for `upstream.idle_reuse`, which
-/// is one second.
+/// The proxy reuses upstream connections once one has stayed idle for `upstream.idle_reuse`.
 const WARM_UP: Duration = Duration::from_secs(2);
 
 impl Workload {
+    fn new(store: Store, kind: RequestKind) -> Self {
+        Self {
+            store,
+            kind,
+            has_reuse: true,
+        }
+    }
+
     /// Returns the workloads that have a baseline.
     pub(crate) fn all() -> impl Iterator<Item = Self> {
-        let unprotected = Self {
-            store: Store::Memory,
-            kind: RequestKind::Unprotected,
-        };
+        let first_payment = Self::new(Store::Redis, RequestKind::FirstPayment);
+        let payments = [
+            Self {
+                has_reuse: false,
+                ..first_payment
+            },
+            first_payment,
+            Self::new(Store::Redis, RequestKind::ReplayedPayment),
+        ];
+
+        let unprotected = Self::new(Store::Memory, RequestKind::Unprotected);
         let protected = [Store::Memory, Store::Redis].into_iter().flat_map(|store| {
             [
                 RequestKind::FirstExecution,
                 RequestKind::Replay,
                 RequestKind::Conflict,
             ]
-            .into_iter()
-            .map(move |kind| Self { store, kind })
-        });
-        let payments = [RequestKind::FirstPayment, RequestKind::ReplayedPayment].map(|kind| Self {
-            store: Store::Redis,
-            kind,
+            .map(|kind| Self::new(store, kind))
         });
         payments.into_iter().chain([unprotected]).chain(protected)
     }
 
     pub(crate) fn routed(format: Format, routes: usize) -> Self {
-        Self {
-            store: Store::Memory,
-            kind: RequestKind::Routed { format, routes },
-        }
+        Self::new(Store::Memory, RequestKind::Routed { format, routes })
     }
 
     pub(crate) fn referenced(format: Format, references: usize) -> Self {
-        Self {
-            store: Store::Memory,
-            kind: RequestKind::Referenced { format, references },
-        }
+        Self::new(
+            Store::Memory,
+            RequestKind::Referenced { format, references },
+        )
     }
 
     pub(crate) fn is_payment(self) -> bool {
@@ -123,8 +131,16 @@ impl Workload {
         if self.parses_large_body() { 1 } else { 10 }
     }
 
+    /// Returns `configuration` with the workload's own settings.
+    pub(crate) fn configure(self, mut configuration: String) -> String {
+        if self.has_reuse {
+            configuration = configuration.replace("[upstream]", "[upstream]\nidle_reuse = \"1s\"");
+        }
+        configuration + &self.routes()
+    }
+
     /// Returns the `[[route]]` sections that the workload needs.
-    pub(crate) fn routes(self) -> String {
+    fn routes(self) -> String {
         match self.kind {
             RequestKind::Routed { format, routes } => format.conditional_routes(routes),
             RequestKind::Referenced { format, references } => {
@@ -148,6 +164,7 @@ impl Workload {
             RequestKind::Referenced { format, references } => {
                 return format!("references, {format}, {references}");
             }
+            RequestKind::FirstPayment if !self.has_reuse => return "payment, no reuse".to_owned(),
             RequestKind::FirstPayment => return "payment, first execution".to_owned(),
             RequestKind::ReplayedPayment => return "payment, replay".to_owned(),
             RequestKind::FirstExecution => "first execution",
@@ -161,8 +178,8 @@ impl Workload {
         format!("{kind}, {store}")
     }
 
-    /// Sends the batches, one request at a time, and checks how many reach the upstream, and that
-    /// they share connections.
+    /// Sends the batches, one request at a time, and checks how many reach the upstream, and on how
+    /// many connections.
     pub(crate) fn run(
         self,
         address: &str,
@@ -173,9 +190,9 @@ impl Workload {
         let mut client = Client::connect(address, Some(idle_waiter))?;
         let mut other = Client::connect(address, Some(idle_waiter))?;
         let before = upstream.request_count();
-        // Each run uses a different caller, so that its keys are new to the shared Redis.
-        let caller = upstream.address.port();
-        let request = |path, key| request(caller, path, key);
+        // This number is part of the caller or the key, so that records are new to the shared Redis.
+        let run = upstream.address.port();
+        let request = |path, key| request(run, path, key);
         match self.kind {
             RequestKind::Unprotected
             | RequestKind::FirstExecution
@@ -186,7 +203,7 @@ impl Workload {
                 thread::sleep(WARM_UP);
             }
             RequestKind::FirstPayment | RequestKind::ReplayedPayment => {
-                client.expect(&payment::request(0), 201, None)?;
+                client.expect(&payment::request(run, 0), 201, None)?;
                 idle_waiter.wait();
                 thread::sleep(WARM_UP);
             }
@@ -215,10 +232,10 @@ impl Workload {
                     client.expect(&request(HELD_PATH, Some(0)), 409, Some("in-progress"))?
                 }
                 RequestKind::FirstPayment => {
-                    client.expect(&payment::request(number), 201, Some("executed"))?
+                    client.expect(&payment::request(run, number), 201, Some("executed"))?
                 }
                 RequestKind::ReplayedPayment => {
-                    client.expect(&payment::request(0), 201, Some("replayed"))?
+                    client.expect(&payment::request(run, 0), 201, Some("replayed"))?
                 }
                 RequestKind::Routed { format, .. } => {
                     client.expect(&format.request(number), 200, None)?
@@ -250,18 +267,28 @@ impl Workload {
             .into());
         }
 
-        // A new connection would distort the count, except beside the cost of parsing a large body.
-        let connections = upstream.connection_count();
-        if !self.parses_large_body() && connections * 100 > requests * 5 {
-            return Err(format!(
-                "{}: {connections} upstream connections for {requests} requests",
-                self.name()
-            )
-            .into());
-        }
+        self.check_connections(upstream, requests)?;
         if self.kind == RequestKind::Conflict {
             upstream.release();
             other.expect_response(200, Some("executed"))?;
+        }
+        Ok(())
+    }
+
+    fn check_connections(self, upstream: &Upstream, requests: u32) -> Result<()> {
+        let connections = upstream.connection_count();
+        let is_expected = if self.has_reuse {
+            // A new connection would distort the count, except beside the parsing of a large body.
+            self.parses_large_body() || connections * 100 <= requests * 5
+        } else {
+            connections == upstream.request_count()
+        };
+
+        if !is_expected {
+            let name = self.name();
+            return Err(
+                format!("{name}: {connections} connections for {requests} requests").into(),
+            );
         }
         Ok(())
     }

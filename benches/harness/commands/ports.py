@@ -1,7 +1,7 @@
 """Checks that the local ports do not run out while connections to a remote upstream are not reused.
 
-The upstream is an nginx that closes the connection on an unknown Host, and one such request per
-second keeps reuse paused. Fails if a request fails or the rate falls. Takes two minutes.
+The upstream is an nginx that closes the connection on an unknown Host. With --idle-reuse, one such
+request per second keeps reuse paused. Fails if a request fails or the rate falls. Takes two minutes.
 
 oncegate and nginx each run in a new network namespace, with the kernel's default settings. That
 needs root or unprivileged user namespaces.
@@ -50,7 +50,7 @@ UNKNOWN_HOST = "GET / HTTP/1.1\r\nHost: unknown.test\r\n\r\n"
 def add_arguments(parser):
     add_number(parser, "--rate", 1000, "the requests per second")
     add_number(parser, "--seconds", 120, "the duration")
-    parser.add_argument("--idle-reuse", metavar="TIME", help="set upstream.idle_reuse; 0s turns reuse off entirely")
+    parser.add_argument("--idle-reuse", metavar="TIME", help="set upstream.idle_reuse, for example to 1s")
 
 
 def main(options):

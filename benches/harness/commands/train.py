@@ -12,7 +12,7 @@ from harness.load import Keys, Load, Workload
 from harness.payment import PAYMENT, WITH_JWT, WITH_LOOKUP, WITHOUT_LOOKUP
 from harness.processes import run
 from harness.stores import Embedded, Postgres, Redis
-from harness.testbed import PLAIN, Testbed
+from harness.testbed import PLAIN, WITH_REUSE, Testbed
 from harness.upstream import HELD, LARGE_64K, SMALL
 
 # An instrumented binary is slow, and build machines are often busy.
@@ -46,7 +46,7 @@ def main(options):
         for store in (Redis, Embedded, Postgres):
             train_payments(testbed, store, WITHOUT_LOOKUP, loads)
         train_payments(testbed, Redis, WITH_LOOKUP, loads)
-        train_payments(testbed, Redis, WITH_JWT, loads, workers=2)
+        train_payments(testbed, Redis, WITH_JWT | WITH_REUSE, loads, workers=2)
 
         for store in (Redis, Embedded):
             train_other_requests(testbed, store)

@@ -67,10 +67,11 @@ def draw(report):
 
     elements += [
         text(MARGIN, y + 8, "note", f"Client, proxy, store and API share {cores} cores. Redis persistence is off."),
-        text(MARGIN, y + 26, "note", f"Measured on {date} with the {build}"),
+        text(MARGIN, y + 26, "note", "Both proxies open a connection to the API for each request."),
+        text(MARGIN, y + 44, "note", f"Measured on {date} with the {build}"),
     ]
 
-    height = y + 46
+    height = y + 64
     body = "\n".join(elements)
     return f"""<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{height}" viewBox="0 0 {WIDTH} {height}">
 <title>Requests per second for oncegate and nginx</title>

@@ -1,11 +1,14 @@
-"""Starts the proxies that oncegate is compared with. Each has one worker."""
+"""Starts the proxies that oncegate is compared with. Each has one worker.
+
+Like oncegate, they open an upstream connection for each request by default.
+"""
 
 from harness.load import Server
 from harness.nginx import MAX_CONNECTIONS, nginx_command
 from harness.processes import free_port
 
 NGINX_PROXY = """
-  upstream api {{ server 127.0.0.1:{upstream}; keepalive 512; keepalive_requests 1000000000; keepalive_timeout 3600s; }}
+  upstream api {{ server 127.0.0.1:{upstream}; {keepalive} }}
   server {{
     listen 127.0.0.1:{port} backlog=16384;
     access_log {access_log};
@@ -23,6 +26,10 @@ NGINX_PROXY = """
     }}
   }}
 """
+
+NGINX_KEEPALIVE = "keepalive 512; keepalive_requests 1000000000; keepalive_timeout 3600s;"
+# This closes each connection after one request. Leaving out `keepalive` does so only before nginx 1.29.7.
+NGINX_NO_KEEPALIVE = "keepalive 1; keepalive_requests 1;"
 
 # The fields of oncegate's access log that nginx has. It writes each line at once, which is its default.
 NGINX_LOG_FORMAT = """
@@ -43,22 +50,23 @@ defaults
   timeout client 1h
   timeout server 1h
   timeout http-keep-alive 1h
-  option http-keep-alive
+  option http-server-close
   option forwardfor
-  http-reuse always
+  http-reuse never
 frontend clients
   bind 127.0.0.1:{port} backlog 16384
   default_backend api
 backend api
-  server api 127.0.0.1:{upstream} pool-max-conn -1
+  server api 127.0.0.1:{upstream}
 """
 
 
-def start_nginx(testbed, *, has_log=False, has_lookup=False):
+def start_nginx(testbed, *, has_log=False, has_lookup=False, has_reuse=False):
     port = free_port()
     site = NGINX_PROXY.format(
         port=port,
         upstream=testbed.upstream.port,
+        keepalive=NGINX_KEEPALIVE if has_reuse else NGINX_NO_KEEPALIVE,
         access_log=f"{testbed.new_path('access.log')} json" if has_log else "off",
         auth_request="/me" if has_lookup else "off",
     )

@@ -4,11 +4,11 @@ from harness.load import CONNECTIONS, Case, Load, Server, Workload, alternate
 from harness.payment import PAYMENT, WITH_JWT, WITH_LOOKUP, WITHOUT_LOOKUP
 from harness.report import section
 from harness.stores import Embedded, Postgres, Redis
-from harness.testbed import Testbed
+from harness.testbed import WITH_REUSE, Testbed
 from harness.upstream import LARGE_64K, SMALL
 
 from .proxies import start_haproxy, start_nginx
-from .tables import LOOKUP, NO_PROXY, builds_table, cost_table, latency_table
+from .tables import LOOKUP, NO_PROXY, REUSE, builds_table, cost_table, latency_table
 
 PAYMENT_TITLE = f"A usual payment, {CONNECTIONS} connections"
 # This ends the labels of the binary of --against.
@@ -88,16 +88,20 @@ def nginx_cases(testbed):
     return {
         "nginx": Case(start_nginx(testbed, has_log=True)),
         "nginx" + LOOKUP: Case(start_nginx(testbed, has_log=True, has_lookup=True)),
+        "nginx" + REUSE: Case(start_nginx(testbed, has_log=True, has_reuse=True)),
+        "nginx" + LOOKUP + REUSE: Case(start_nginx(testbed, has_log=True, has_lookup=True, has_reuse=True)),
     }
 
 
 def payment_cases(testbed):
     stores = {store.name: testbed.oncegate(store(testbed), WITHOUT_LOOKUP) for store in (Redis, Postgres, Embedded)}
-    scopes = {
+    variants = {
         "Redis" + LOOKUP: testbed.oncegate(Redis(testbed), WITH_LOOKUP),
         "Redis, `jwt:sub`": testbed.oncegate(Redis(testbed), WITH_JWT),
+        "Redis" + REUSE: testbed.oncegate(Redis(testbed), WITHOUT_LOOKUP | WITH_REUSE),
+        "Redis" + LOOKUP + REUSE: testbed.oncegate(Redis(testbed), WITH_LOOKUP | WITH_REUSE),
     }
-    return oncegate_cases(Workload.FIRST, stores | scopes) | oncegate_cases(Workload.REPLAY, stores)
+    return oncegate_cases(Workload.FIRST, stores | variants) | oncegate_cases(Workload.REPLAY, stores)
 
 
 def plain_proxies(testbed):

@@ -3,8 +3,10 @@
 from harness.report import MIB, cpu_ratio, median, table
 
 NO_PROXY = "no proxy"
-# This ends the labels of the proxies that ask the upstream who the caller is.
+# This is in the labels of the proxies that ask the upstream who the caller is.
 LOOKUP = ", with a lookup"
+# This ends the labels of the proxies that reuse their upstream connections.
+REUSE = ", with reuse"
 
 
 def cost_cells(runs):
@@ -55,5 +57,6 @@ def builds_table(results, other_results):
 
 
 def nginx_for(label, results):
-    """Returns the runs of nginx for the same work: with `auth_request` if the row has a lookup."""
-    return results["nginx" + LOOKUP if label.endswith(LOOKUP) else "nginx"]
+    """Returns the runs of nginx for the same work: with a lookup or with reuse, if the row has them."""
+    variant = "".join(part for part in (LOOKUP, REUSE) if part in label)
+    return results["nginx" + variant]
