@@ -151,8 +151,9 @@ impl<'a> Folder<'a> {
     /// Completes the folder for Compose, and returns the user's next steps.
     fn write_compose_files(mut self) -> io::Result<String> {
         let variables = format!("ONCEGATE_STORE_PASSWORD={}\n", generate_token()?);
+        let services = SERVICES.replace("VERSION", env!("CARGO_PKG_VERSION"));
         self.write(".gitignore", 0o644, COMPOSE_GITIGNORE)?;
-        self.write("services.yaml", 0o644, SERVICES)?;
+        self.write("services.yaml", 0o644, &services)?;
         self.write(".env", 0o600, &variables)?;
 
         // The container reads the keys through their group. With the set-group-ID bit, a key that

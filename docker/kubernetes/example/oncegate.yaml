@@ -13,7 +13,7 @@ spec:
             # Your API keeps running until oncegate has finished its requests.
             preStop: { sleep: { seconds: 37 } }
         - name: oncegate
-          image: registry.example/oncegate:0.1.0   # 3. Your registry.
+          image: registry.example/oncegate:0.1.0   # 3. A release's image, or your own.
           env:
             - { name: ONCEGATE_STORE, value: "redis://oncegate-redis:6379/0" }   # 4. Your store.
             - { name: ONCEGATE_LISTEN, value: "0.0.0.0:9181" }

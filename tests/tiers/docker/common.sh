@@ -170,7 +170,7 @@ create_project() {
 
     sed -i '/^\[defaults\]/,/^\[store\]/c [store]' "$config"
     sed -n '/^\[\[route\]\]/,$p' docker/config/oncegate.toml >>"$config"
-    sed -i 's/:9181:9181/:8080:9181/; s/[^ ]*:VERSION/oncegate/; s/# pull_policy/pull_policy/' \
+    sed -i 's/:9181:9181/:8080:9181/; s|registry.example/oncegate:[^ ]*|oncegate|; s/# pull_policy/pull_policy/' \
         "$1/oncegate/services.yaml"
 
     cat >"$1/compose.yaml" <<END

@@ -64,7 +64,8 @@ class Namespace:
             r"~/src/oncegate": str(ROOT),
             r"(~|\$HOME)/": f"{self.home}/",
             r"image: example\.com/legacy-api": "image: python",
-            r"image: (?:registry\.example/)?(\w+)\S*": rf"image: localhost/oncegate-test/\1:{self.tag}",
+            re.escape("registry.example/oncegate"): "oncegate",
+            r"image: (\w+)\S*": rf"image: localhost/oncegate-test/\1:{self.tag}",
         }.items():
             text = re.sub(printed, own, text)
         return text

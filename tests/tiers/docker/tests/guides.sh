@@ -97,7 +97,6 @@ create_configuration() {
     quietly enter "$(printed "$guide" IMAGE=)"
     quietly enter 'docker tag oncegate "$IMAGE"'
     follow "$guide" 'Create the configuration'
-    quietly enter 'sed -i "s|[^ ]*:VERSION|$IMAGE|" ~/shop-oncegate/services.yaml'
 }
 
 # change_nginx_address FILE: adds the printed `upstream` block, and applies the printed diff to every `proxy_pass`.
@@ -328,7 +327,7 @@ upgraded() {
     local old_image before
     old_image=$(field '{{.Image}}' "$(container oncegate)")
     before=$(start_times oncegate)
-    quietly build -t example.com/oncegate:0.2.0 "$folder/clone"
+    quietly build -t registry.example/oncegate:0.2.0 "$folder/clone"
 
     # Only doctor finds this mistake, with which the new container would not start.
     edit "$config" $'-json:/user_id\n+json:/other'

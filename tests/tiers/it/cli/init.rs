@@ -89,6 +89,17 @@ fn container_can_read_the_compose_folder_despite_the_umask() {
 }
 
 #[test]
+fn compose_file_names_the_image_of_this_version() {
+    let dir = tempfile::tempdir().unwrap();
+    init(dir.path(), "", "--compose .");
+
+    let services = fs::read_to_string(dir.path().join("services.yaml")).unwrap();
+    let version = env!("CARGO_PKG_VERSION");
+    let name = "registry.example/oncegate";
+    assert!(services.contains(&format!("image: {name}:{version} ")));
+}
+
+#[test]
 fn every_secret_is_new_and_none_is_printed() {
     let dir = tempfile::tempdir().unwrap();
     let printed = ["a", "--compose b", "--compose c"].map(|arguments| {

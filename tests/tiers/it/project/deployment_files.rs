@@ -24,8 +24,9 @@ fn files_name_the_current_versions() {
         ("Dockerfile", format!("image.version=\"{version}\"")),
         (
             "docker/kubernetes/example/oncegate.yaml",
-            format!("oncegate:{version} "),
+            format!(":{version} "),
         ),
+        ("docs/guides/docker.md", format!(":{version}\n")),
         ("CHANGELOG.md", format!("## [{version}]")),
     ] {
         assert!(read_repo_file(file).contains(&text), "{file}: {text}");
