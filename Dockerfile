@@ -46,7 +46,7 @@ RUN cargo build --release --locked --features otlp \
 
 FROM ${PROGRAM} AS program
 
-FROM gcr.io/distroless/cc-debian12:nonroot AS runtime
+FROM gcr.io/distroless/cc-debian13:nonroot AS runtime
 ARG ONCEGATE_COMMIT=unknown
 LABEL org.opencontainers.image.title="oncegate" \
       org.opencontainers.image.description="A reverse proxy that adds Idempotency-Key support to an unmodified HTTP API" \

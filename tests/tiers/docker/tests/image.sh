@@ -43,7 +43,7 @@ image_files() {
     bash -n "$share/bash-completion/completions/oncegate"
 }
 
-# The binary must also run on the real distroless/cc image, which has libgcc_s and Debian's libc6 2.36.
+# The binary must also run on the real distroless/cc image, which has libgcc_s and Debian's libc6 2.41.
 image_binary() {
     local binary=$folder/image/oncegate libraries glibc
     libraries=$(readelf -d "$binary" | sed -n 's/.*(NEEDED).*\[\(.*\)\]/\1/p')
@@ -51,7 +51,7 @@ image_binary() {
         "$(grep -vxE 'lib[cm]\.so\.6|libpthread\.so\.0|libdl\.so\.2|libgcc_s\.so\.1|ld-linux.*' <<<"$libraries")"
 
     glibc=$(readelf -V "$binary" | grep -o 'GLIBC_[0-9.]*' | sort -V | tail -n 1)
-    printf '%s\n' "$glibc" GLIBC_2.36 | sort -CV || fail "the binary needs $glibc"
+    printf '%s\n' "$glibc" GLIBC_2.41 | sort -CV || fail "the binary needs $glibc"
 
     expect "failpoint strings" 0 "$(grep -caE 'ONCEGATE_DEFECT|ONCEGATE_CRASH_AT|failpoints. feature' "$binary")"
 }
