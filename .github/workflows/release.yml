@@ -1,8 +1,10 @@
+# Pushing a tag publishes a release. A run that is started by hand is a rehearsal, which only keeps the files.
 name: Release
 
 on:
   push:
     tags: ["v*"]
+  workflow_dispatch:
 
 permissions:
   contents: read
@@ -13,6 +15,7 @@ jobs:
 
   build:
     strategy:
+      fail-fast: false
       matrix:
         include:
           - { arch: amd64, runner: ubuntu-24.04 }
@@ -24,6 +27,7 @@ jobs:
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
       - name: Check that the tag matches Cargo.toml
+        if: github.event_name == 'push'
         run: grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
       - name: Install the Rust version that CI tests
         run: |
@@ -48,6 +52,7 @@ jobs:
 
   # Only this job can write, and it compiles nothing.
   publish:
+    if: github.event_name == 'push'
     needs: [ci, build]
     runs-on: ubuntu-24.04
     permissions:
