@@ -783,6 +783,30 @@ fn batch_recipe_loses_no_event() {
 }
 
 #[test]
+fn batch_recipe_does_not_replay_the_secret_of_a_handshake_to_a_stranger() {
+    const HEADER: &str = "x-hook-secret";
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        let secret = exchange.request.header(HEADER).unwrap_or("none").to_owned();
+        exchange.execute();
+        exchange.respond(200, &[(HEADER, &secret)], b"");
+    }));
+    let proxy = Proxy::builder(&upstream).route(&recipe("batch")).start();
+    let empty = || Req::new("POST", "/webhooks/batch");
+
+    for (request, status, echoed) in [
+        (empty().header(HEADER, "real"), "executed", "real"),
+        (empty(), "executed", "none"),
+        (empty().header(HEADER, "guess"), "executed", "guess"),
+        (empty().header(HEADER, "real"), "replayed", "real"),
+    ] {
+        let response = proxy.send(&request);
+        assert_eq!(response.header(HEADER), Some(echoed));
+        response.assert_marked(200, status);
+    }
+    assert_eq!(upstream.executions_total(), 3);
+}
+
+#[test]
 fn check_warns_about_a_key_inside_a_batch() {
     let route = recipe("stripe").replace("json:/id", "json:/events/0/id");
     let builder = Proxy::builder(&Upstream::payments()).route(&route);
