@@ -385,6 +385,13 @@ mod tests {
         }
     }
 
+    /// See the version of `serde_json` in `Cargo.toml`.
+    #[test]
+    fn no_member_name_makes_json_unreadable() {
+        let body = r#"{"id": "k", "metadata": {"$serde_json::private::RawValue": 1}}"#;
+        assert_eq!(extract("json:/id", JSON, body), found("k"));
+    }
+
     #[test]
     fn json_strings_and_integers_are_exact() {
         for (value, expected) in [
