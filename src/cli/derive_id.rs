@@ -7,6 +7,7 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 use oncegate_core::idempotency::{
     Caller, IdempotencyKey, Policy, RecordId,
     identity::caller::{CallerError, ClientCertificate, VerifiedIdentity},
+    message::request::trim_ows,
 };
 
 use super::error::CliError;
@@ -30,7 +31,7 @@ pub(super) fn parse_headers(lines: &[String], label: &str) -> Result<HeaderMap, 
 fn parse_header(line: &str) -> Option<(HeaderName, HeaderValue)> {
     let (name, value) = line.split_once(':')?;
     let name = name.parse().ok()?;
-    let value = value.trim_matches([' ', '\t']).parse().ok()?;
+    let value = HeaderValue::from_bytes(trim_ows(value.as_bytes())).ok()?;
     Some((name, value))
 }
 
@@ -59,4 +60,15 @@ pub(super) fn caller_and_id(
     let record_id =
         RecordId::derive(&settings.proxy.namespace, &caller, key).keyed(&settings.store.hash_key);
     Ok((caller, record_id))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn header_value_need_not_be_ascii() {
+        let (_name, value) = parse_header("X-Tenant: Müller ").unwrap();
+        assert_eq!(value.as_bytes(), "Müller".as_bytes());
+    }
 }

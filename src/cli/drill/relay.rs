@@ -285,7 +285,8 @@ impl Relay {
         if let Some(location) = response.headers_mut().get_mut(header::LOCATION)
             && let Ok(url) = str::from_utf8(location.as_bytes())
             && let Some(path) = self.target.strip_origin(url, kept_host.as_ref())
-            && let Ok(rewritten) = HeaderValue::try_from(format!("http://{address}{path}"))
+            && let Ok(rewritten) =
+                HeaderValue::from_bytes(format!("http://{address}{path}").as_bytes())
         {
             *location = rewritten;
         }

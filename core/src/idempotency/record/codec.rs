@@ -628,10 +628,6 @@ impl Reader {
 
         let name = self.bytes()?;
         let name = HeaderName::from_lowercase(&name).map_err(|_| INVALID_NAME)?;
-        // `from_lowercase` accepts a double quote, which RFC 9110 §5.6.2 forbids.
-        if name.as_str().contains('"') {
-            return Err(INVALID_NAME);
-        }
 
         let value = self.bytes()?;
         let value = HeaderValue::from_maybe_shared(value).map_err(|_| INVALID_VALUE)?;

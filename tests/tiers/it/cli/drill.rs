@@ -467,6 +467,20 @@ fn https_target_is_verified_and_gets_the_chosen_host() {
 }
 
 #[test]
+fn redirect_to_a_path_that_is_not_ascii_leads_to_the_drill() {
+    let target = Upstream::start(Script::on_request(|exchange| {
+        let url = format!("http://{}/café", exchange.request.header("Host").unwrap());
+        exchange.respond(308, &[("Location", &url)], b"");
+    }));
+    let drill = Drill::spawn(&mut Drill::command(&target.url(), 1));
+
+    let response = Req::pay("k").send(&drill.address);
+
+    let location = response.header("Location").unwrap();
+    assert!(location.starts_with(&drill.url), "{location}");
+}
+
+#[test]
 fn event_stream_is_relayed_before_it_ends() {
     let (upstream, latch) = Upstream::events(b"data: first\n\n", b"");
     let drill = Drill::start(&Address::Tcp(upstream.address()), 1, &[]);
