@@ -142,7 +142,9 @@ pub(crate) fn connector(tls: Option<&tls::Client>) -> HttpsConnector<HttpConnect
 }
 
 fn config_that_trusts_nothing() -> ClientConfig {
-    ClientConfig::builder()
+    ClientConfig::builder_with_provider(tls::provider())
+        .with_safe_default_protocol_versions()
+        .expect("the provider supports the default versions")
         .with_root_certificates(RootCertStore::empty())
         .with_no_client_auth()
 }

@@ -1,10 +1,9 @@
 //! Decides whether an HTTP/1.1 connection can be reused after a chunked request body.
 //!
-//! hyper consumes a trailer section up to `CRLF CRLF`, but stops parsing it at the first empty
-//! line, which may end in a bare `LF`. It discards the bytes in between. A proxy in front of
-//! oncegate could treat those bytes as another request and then deliver responses to the wrong
-//! clients (request smuggling, RFC 9112 §11.2). The connection is therefore closed after a chunked
-//! body that had trailers or was not read to its end.
+//! Parsers can disagree about where a trailer section ends. A proxy in front of oncegate could
+//! treat a part of it as another request, and then deliver responses to the wrong clients (request
+//! smuggling, RFC 9112 §11.2). The connection is therefore closed after a chunked body that had
+//! trailers or was not read to its end.
 
 use std::{
     pin::Pin,

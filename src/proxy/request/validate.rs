@@ -48,9 +48,6 @@ pub(crate) fn validate_head(
     if present.transfer_encoding {
         check_transfer_encoding(&parts.headers)?;
     }
-    if parts.version == Version::HTTP_2 {
-        check_http2_header_names(&parts.headers)?;
-    }
     if parts.method == Method::TRACE {
         return Err(ProtocolError::MethodNotAllowed { close: false });
     }
@@ -100,17 +97,6 @@ fn check_transfer_encoding(headers: &HeaderMap) -> Result<(), ProtocolError> {
         Ok(Some(line)) if is_chunked(line.as_bytes()) => Ok(()),
         Ok(Some(_)) | Err(Repeated) => Err(ProtocolError::UnsupportedCoding),
     }
-}
-
-/// Checks that each header name is a token (RFC 9110 §5.6.2). The HTTP/1 parser does that itself,
-/// but the HTTP/2 parser accepts a double quote.
-fn check_http2_header_names(headers: &HeaderMap) -> Result<(), ProtocolError> {
-    if headers.keys().any(|name| name.as_str().contains('"')) {
-        return Err(ProtocolError::Invalid(
-            "a header name contains invalid characters",
-        ));
-    }
-    Ok(())
 }
 
 /// Returns the authority from the request target or `Host` (RFC 9112 §3.2, RFC 9113 §8.3.1).
@@ -475,18 +461,9 @@ mod tests {
     }
 
     #[test]
-    fn quote_in_header_name_is_rejected() {
-        // The h2 crate uses `from_lowercase`, which accepts a quote although `from_bytes` does not.
-        let name = HeaderName::from_lowercase(b"x-a\"b").unwrap();
-        let mut parts = head("GET", "http://api.test/p", Version::HTTP_2, &[]);
-        parts.headers.insert(name, HeaderValue::from_static("1"));
-
-        assert!(is_invalid(&validate_head(&parts, PSEUDONYM)));
-    }
-
-    #[test]
-    fn http1_header_name_cannot_contain_a_quote() {
-        // hyper's HTTP/1 parser uses `from_bytes`.
+    fn header_name_cannot_contain_a_quote() {
+        // hyper's HTTP/1 parser uses `from_bytes`, and the h2 crate uses `from_lowercase`.
         assert!(HeaderName::from_bytes(b"x-a\"b").is_err());
+        assert!(HeaderName::from_lowercase(b"x-a\"b").is_err());
     }
 }

@@ -673,11 +673,12 @@ fn connection_closes_after_request_with_trailers() {
     let hidden = "POST /public HTTP/1.1\r\nHost: a\r\nContent-Length: 37\r\n\r\n\
          GET /admin HTTP/1.1\r\nHost: api.test\r\n\r\n";
 
-    for (key, end) in [
-        ("", "\n"),
-        ("", "X: 1\n\n"),
-        ("", "X: 1\r\n\r\n"),
-        ("Idempotency-Key: k1\r\n", "\n"),
+    for (key, end, is_valid) in [
+        ("", "\n", false),
+        ("", "X: 1\n\n", false),
+        ("", "X: 1\r\n\r\n", true),
+        ("Idempotency-Key: k1\r\n", "\n", false),
+        ("Idempotency-Key: k1\r\n", "X: 1\r\n\r\n", true),
     ] {
         let (upstream, proxy) = start();
 
@@ -686,14 +687,18 @@ fn connection_closes_after_request_with_trailers() {
              {key}Transfer-Encoding: chunked\r\n\r\n"
         );
         let mut client = proxy.send_raw(format!("{head}0\r\n{end}{hidden}"));
-        client.response();
+        assert_eq!(client.response().status == 400, !is_valid, "{key}{end:?}");
         let (rest, closed) = client.read_to_end();
         assert!(
             rest.is_empty() && closed,
             "{key}{end:?}: {:?}",
             String::from_utf8_lossy(&rest)
         );
-        assert_eq!(upstream.requests().len(), 1, "{key}{end:?}");
+        assert_eq!(
+            upstream.requests().len(),
+            usize::from(is_valid),
+            "{key}{end:?}"
+        );
     }
 
     // A chunked request without trailers is unambiguous, so the connection stays open.
