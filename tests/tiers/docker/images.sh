@@ -85,17 +85,21 @@ import_python() {
     import "$(name_of python)" "$root" --change 'ENV PATH=/usr/bin:/bin'
 }
 
+# require_from_conda DIR PROGRAM PACKAGE=VERSION...: installs the packages in DIR, unless DIR/PROGRAM exists.
+require_from_conda() {
+    local dir=$1 program=$2
+    [[ ! -x $dir/$program ]] || return 0
+
+    has micromamba || fail "install micromamba, which installs ${program##*/}"
+    rm -rf -- "$dir"
+    conda_install "$dir" "${@:3}"
+}
+
 # Debian's nginx is too old for the recipe for Compose.
 nginx_version=1.29.7
 installed_nginx=$repository/target/nginx-$nginx_version
 
-require_nginx() {
-    [[ ! -x $installed_nginx/sbin/nginx ]] || return 0
-
-    has micromamba || fail "install micromamba, which installs nginx"
-    rm -rf -- "$installed_nginx"
-    conda_install "$installed_nginx" "nginx=$nginx_version" openssl=3 pcre2=10
-}
+require_nginx() { require_from_conda "$installed_nginx" sbin/nginx "nginx=$nginx_version" openssl=3 pcre2=10; }
 
 # import_nginx NAME FILE
 import_nginx() {
@@ -119,13 +123,7 @@ import_program() {
 traefik_version=3.7.1
 installed_traefik=$repository/target/traefik-$traefik_version
 
-require_traefik() {
-    [[ ! -x $installed_traefik/bin/traefik ]] || return 0
-
-    has micromamba || fail "install micromamba, which installs Traefik"
-    rm -rf -- "$installed_traefik"
-    conda_install "$installed_traefik" "traefik=$traefik_version"
-}
+require_traefik() { require_from_conda "$installed_traefik" bin/traefik "traefik=$traefik_version"; }
 
 import_php() {
     local root=$folder/root servers=(/usr/sbin/php-fpm*)
