@@ -112,6 +112,13 @@ wait_for_visit() { wait_until 20 "the visitor loads the page" has_more_visits_th
 
 # ---- The documentation's commands
 
+# not_documented MESSAGE: fails the current test. Bash ignores the status of a command substitution in an argument, so
+# the message also goes to a file, which `check` reads.
+not_documented() {
+    echo "$1" >>"$folder/not-documented"
+    fail "$1"
+}
+
 # printed PAGE TEXT: prints the first code block of a Markdown file that contains TEXT.
 printed() {
     awk -v text="$2" '
@@ -119,11 +126,13 @@ printed() {
         is_code && index(block, text) { printf "%s", block; is_found = 1; exit }
         { is_code = !is_code; block = "" }
         END { exit !is_found }
-    ' "$1" || fail "$1 has no code block with $2"
+    ' "$1" || not_documented "$1 has no code block with $2"
 }
 
 # quoted PAGE TEXT: prints the first code span of a Markdown file that contains TEXT.
-quoted() { grep -oP '`[^`]+`' "$1" | tr -d '`' | grep -m 1 -F -- "$2" || fail "$1 has no code span with $2"; }
+quoted() {
+    grep -oP '`[^`]+`' "$1" | tr -d '`' | grep -F -- "$2" | sed -n 1p || not_documented "$1 has no code span with $2"
+}
 
 # run_printed PAGE TEXT [OPTIONS]: runs that block, with further options for its last command.
 run_printed() {

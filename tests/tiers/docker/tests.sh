@@ -115,6 +115,7 @@ check() {
     local started=$SECONDS
     title=$1
     "${@:2}"
+    [[ ! -e $folder/not-documented ]] || fail "$title: $(<"$folder/not-documented")"
 
     title=setup
     printf 'PASS %4d s  %s\n' $((SECONDS - started)) "$1"

@@ -84,8 +84,8 @@ follow() {
 prints_transcript() {
     local transcript commands expected
     transcript=$(guide_blocks "$1" "$2") || return
-    commands=$(service_function && guide_blocks '3. Test' sh && sed -n 's/^\$ //p' <<<"$transcript")
-    expected=$(grep '^[^$]' <<<"$transcript")
+    commands=$(service_function && guide_blocks '3. Test' sh && sed -n 's/^\$ //p' <<<"$transcript") || return
+    expected=$(grep '^[^$]' <<<"$transcript") || return
 
     [[ $(as_reader "$commands" | tr -d '\r' | grep -xF -- "$expected") == "$expected" ]]
 }

@@ -62,7 +62,7 @@ run_in_postgres() {
     local prefix commands
     prefix=$(quoted "$backup_page" 'compose exec')
     commands=$(printed "$backup_page" "$1" | sed -E "s/pg_|createdb|psql/${prefix/SERVICE/postgres} &/g")
-    HOME=$folder in_project bash -c "$commands" </dev/null
+    HOME=$folder in_project bash -ec "$commands" </dev/null
 }
 
 # backup_with FILE: prints the folder of the backup that has this file.
@@ -92,7 +92,7 @@ postgres_restored() {
 # in_volume COMMAND...: runs COMMAND in the embedded store's folder, which it finds as the backup guide does.
 in_volume() {
     local inspect project
-    inspect=$(quoted "$backup_page" 'volume inspect')
+    inspect=$(quoted "$backup_page" 'volume inspect') || return
     project=$(bash -c "${inspect/VOLUME/oncegate_token}") && in_project "$@"
 }
 
