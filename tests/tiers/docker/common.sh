@@ -13,18 +13,14 @@ admin=http://127.0.0.1:9180
 
 # ---- Assertions
 
-# expect_failure CODE TEXT COMMAND...: COMMAND must exit with CODE, and print TEXT.
-expect_failure() {
-    local code=0 output
-    output=$("${@:3}" 2>&1) || code=$?
-    [[ $code == "$1" && $output == *"$2"* ]] || fail "${*:3}: expected exit code $1 and \`$2\`, got $code: $output"
-}
-
 # quietly COMMAND...: COMMAND must succeed. Its output is shown only if it does not.
 quietly() { "$@" >"$folder/quiet.log" 2>&1 || fail "$*: $(tail -n 200 "$folder/quiet.log")"; }
 
-# prints TEXT COMMAND...: succeeds if TEXT is the output of COMMAND.
-prints() { [[ $("${@:2}") == "$1" ]]; }
+# prints TEXT COMMAND...: succeeds if COMMAND does, and TEXT is its output.
+prints() {
+    local output
+    output=$("${@:2}") && [[ $output == "$1" ]]
+}
 
 # ---- Requests
 

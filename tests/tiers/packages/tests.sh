@@ -148,7 +148,7 @@ installs() {
 
     local output
     output=$(inside systemd-analyze verify --man=no oncegate.service 2>&1) || fail "$title: $output"
-    expect "warnings about the unit" "" "$(grep oncegate <<<"$output" || true)"
+    expect_no_output "warnings about the unit" sed -n /oncegate/p <<<"$output"
 
     output=$(inside oncegate demo 2>&1) || fail "$title: $output"
 }
@@ -216,12 +216,12 @@ restarts_only_with_a_valid_file() {
     pid=$(property MainPID)
     commands=$(guide_blocks 'With systemd' sh start-and-stop | grep -v 'systemctl stop')
     echo 'misspelled = true' >>"$config"
-    as_reader "$commands" >/dev/null 2>&1 && fail "$title: an invalid file is not reported"
+    expect_failure 78 misspelled as_reader "$commands"
     expect "the process" "$pid" "$(property MainPID)"
 
     sed -i '/^misspelled/d' "$config"
     as_reader "$commands; oncegate reload" >/dev/null || fail "$title: a command fails as the service's user"
-    [[ $(property MainPID) != "$pid" ]] || fail "$title: the service was not restarted"
+    expect_change "the process" "$pid" "$(property MainPID)"
 }
 
 has_a_console() {
@@ -277,7 +277,7 @@ reloads() {
 }
 
 listens() {
-    local socket=/run/oncegate/oncegate.sock
+    local socket=/run/oncegate/oncegate.sock curl_cannot_connect=7
     # Some systems let every user bind any port.
     nsenter --target "$init" --net -- sh -c 'echo 1024 >/proc/sys/net/ipv4/ip_unprivileged_port_start'
     listen_on 127.0.0.1:443
@@ -285,12 +285,12 @@ listens() {
     follow 'Change the configuration'
 
     listen_on "unix:$socket"
-    expect "a user outside the socket's group" "" "$(pay order-1 www-data --unix-socket "$socket" || true)"
+    expect_failure "$curl_cannot_connect" '' pay order-1 www-data --unix-socket "$socket"
 
     add_override socket 'Listen on a Unix socket'
     listen_on "unix:$socket"
     expect "a retry on the socket" "201 replayed" "$(pay order-1 www-data --unix-socket "$socket")"
-    expect "another user" "" "$(pay order-1 nobody --unix-socket "$socket" || true)"
+    expect_failure "$curl_cannot_connect" '' pay order-1 nobody --unix-socket "$socket"
     follow 'Change the configuration'
 
     rm -- "$overrides/socket.conf"
@@ -334,7 +334,7 @@ upgrades() {
     "$format" upgrade
     expect "the configuration" "$edited" "$(<"$config")"
     expect "the service" "active enabled" "$(property ActiveState) $(property UnitFileState)"
-    [[ $(property MainPID) != "$pid" ]] || fail "$title: the service was not restarted"
+    expect_change "the process" "$pid" "$(property MainPID)"
     expect "a retry" "201 replayed" "$(pay order-1)"
 }
 
@@ -344,7 +344,7 @@ keeps_the_store() {
     "$format" remove
     [[ ! -e $root/usr/bin/oncegate ]] || fail "$title: the binary is still installed"
     inside test ! -e "/proc/$pid" || fail "$title: the service still runs"
-    expect "links to the unit" "" "$(find "$root/etc/systemd" -name oncegate.service)"
+    expect_no_output "links to the unit" find "$root/etc/systemd" -name oncegate.service
 
     "$format" purge
     expect "the file and the keys" "$before" "$(configuration_checksums)"
@@ -383,7 +383,7 @@ moves_an_instance() {
     local commands output
     commands=$(guide_blocks 'Move an instance' sh)
     output=$(as_reader "${commands%sudo oncegate migrate*}" 2>&1) || fail "$title: $output"
-    as_reader "$commands" >/dev/null 2>&1 && fail "$title: the records of a running instance are moved"
+    expect_failure 73 'in use' as_reader "$commands"
     expect "the service after a failed move" "inactive disabled" "$(property ActiveState) $(property UnitFileState)"
 
     inside systemctl stop old

@@ -142,6 +142,7 @@ included_folder() {
     expect_one_execution
     expect_console "$(oncegate token)"
     quietly oncegate doctor
+    expect "records in Redis" 1 "$(record_keys | wc -l)"
     expect "readable responses in Redis" 0 "$(redis_cli get "$(record_keys)" | grep -ca pay_1)"
 
     local service
@@ -175,20 +176,20 @@ build_info() {
     [[ $1 != --full ]] || expect "the commit in oncegate_build_info" "$commit" "$label"
 }
 
-# connects NETWORK ADDRESS PORT: succeeds if a new container on NETWORK can connect.
+# connects NETWORK ADDRESS PORT: prints whether a new container on NETWORK can connect, as `True` or `False`.
 connects() {
     docker run --rm --network "$1" "$(name_of python)" \
-        python3 -c "import socket; socket.create_connection(('$2', $3), 3)" 2>/dev/null
+        python3 -c "import socket; socket.setdefaulttimeout(3); print(socket.socket().connect_ex(('$2', $3)) == 0)"
 }
 
 isolated() {
     local api redis
     api=$(address_of "$(container api)" production_default)
-    connects production_default "$api" 9000 || fail "the API is not reachable on its own network"
-    ! connects bridge "$api" 9000 || fail "the API is reachable from another network"
+    expect "whether its own network reaches the API" True "$(connects production_default "$api" 9000)"
+    expect "whether another network reaches the API" False "$(connects bridge "$api" 9000)"
 
     redis=$(address_of "$(container oncegate-redis)" production_oncegate-store)
-    ! connects "container:$(container api)" "$redis" 6379 || fail "the API can reach Redis"
+    expect "whether the API reaches Redis" False "$(connects "container:$(container api)" "$redis" 6379)"
     expect "Redis without the password" "NOAUTH Authentication required." \
         "$(docker run --rm --network production_oncegate-store "$(name_of redis)" redis-cli -h "$redis" ping)"
 }

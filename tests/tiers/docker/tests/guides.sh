@@ -35,7 +35,7 @@ serves() { prints "{\"version\": $1, \"scheme\": \"https\"}" get "$public/status
 # start_times SERVICE...
 start_times() {
     local service
-    for service; do field '{{.State.StartedAt}}' "$(container "$service")"; done
+    for service; do field '{{.State.StartedAt}}' "$(container "$service")" || return; done
 }
 
 expect_their_data() {
@@ -48,7 +48,10 @@ expect_their_data() {
 nginx_worker() { docker top "$(container "$1")" -o pid,args | awk '/worker process *$/ { print $1 }'; }
 
 # has_replaced_worker SERVICE PID
-has_replaced_worker() { ! nginx_worker "$1" | grep -x "$2"; }
+has_replaced_worker() {
+    local workers
+    workers=$(nginx_worker "$1") && [[ -n $workers ]] && ! grep -x "$2" <<<"$workers"
+}
 
 # reload_nginx SERVICE: returns when new requests no longer get the old configuration.
 reload_nginx() {
@@ -191,7 +194,11 @@ mistakes_shown() {
     restart_oncegate
 }
 
-expect_clean_doctor() { expect "the lines of doctor" "" "$(oncegate doctor 2>&1 | grep -v '^ok')"; }
+expect_clean_doctor() {
+    local output
+    output=$(oncegate doctor 2>&1) || fail "$title: doctor failed: $output"
+    expect "the lines of doctor" ok "$(sed 's/^ok.*/ok/' <<<"$output" | sort -u)"
+}
 
 adopted() {
     expect_clean_doctor
@@ -218,7 +225,7 @@ adopted() {
 }
 
 secrets_stay_private() {
-    expect "secrets that every user can read" "" "$(find "$included"/{.env,config/*.key} -perm -o=r)"
+    expect_no_output "secrets that every user can read" find "$included"/{.env,config/*.key} -perm -o=r
     expect "the keys' owners" "$reader:65532" "$(stat -c %u:%g "$included"/config/*.key | sort -u)"
 }
 
@@ -230,7 +237,7 @@ run_cron_lines() { run_cron_line report && run_cron_line curl; }
 cron_reports() { [[ $(run_cron_line report) == *"$1"* ]]; }
 
 cron_lines() {
-    expect "the output without a problem" "" "$(run_cron_lines)"
+    expect_no_output "the output without a problem" run_cron_lines
 
     stop oncegate-redis -t 0
     wait_until 30 "cron reports the store" cron_reports store
@@ -336,7 +343,7 @@ upgraded() {
 
     edit "$config" $'-json:/other\n+json:/user_id'
     quietly enter "$(printed "$operations" '--no-deps oncegate doctor')"
-    [[ $(field '{{.Image}}' "$(container oncegate)") != "$old_image" ]] || fail "the old image still runs"
+    expect_change "oncegate's image" "$old_image" "$(field '{{.Image}}' "$(container oncegate)")"
     expect_replays
     follow "$operations" 'Change the routes'
 }
@@ -384,7 +391,7 @@ stopped_and_started() {
     # Another container takes oncegate's address, so nginx must look up the new one.
     quietly docker run --detach --name other --network shop_default "$(name_of python)" sleep 300
     quietly enter "$(printed "$page" 'compose stop')"
-    [[ $(address_of "$(container oncegate)" shop_default) != "$address" ]] || fail "oncegate has kept its address"
+    expect_change "oncegate's address" "$address" "$(address_of "$(container oncegate)" shop_default)"
     expect_replays
     quietly docker rm --force other
 }
@@ -435,7 +442,8 @@ removed() {
     quietly enter 'sed -i /COMPOSE_FILE/d .env'
     follow "$operations" 'Remove the containers'
     stop_visitor
-    expect "oncegate's containers" "" "$(container oncegate && container oncegate-redis)"
+    expect_no_output "oncegate's container" container oncegate
+    expect_no_output "the container of its Redis" container oncegate-redis
 
     start_order unprotected
     expect "a payment without oncegate" "201  unprotected" "$(response_to unprotected)"
@@ -477,7 +485,7 @@ moved_in() {
     quietly enter 'cat ~/shop/compose.production.yaml >>~/shop/compose.override.yaml'
     quietly enter "$(printed "$guide" '--no-deps oncegate doctor')"
     expect_failure 73 'in use' enter "$move"
-    expect "oncegate's container after a failed move" "" "$(container oncegate)"
+    expect_no_output "oncegate's container after a failed move" container oncegate
 
     quietly enter 'kill $!; wait $!'
     quietly enter "$move"
@@ -496,7 +504,7 @@ restored() {
     expect_failure 1 '' enter "BACKUP=~/misspelt; $restore"
 
     quietly enter "$backup"
-    expect "cron after the backup" "" "$(run_cron_lines)"
+    expect_no_output "cron after the backup" run_cron_lines
     start_order after-backup
     expect "a payment" "201 executed after-backup" "$(response_to after-backup)"
 

@@ -29,7 +29,7 @@ image_files() {
     local root=$folder/image share=$folder/image/usr/share file
     [[ -f $root/etc/oncegate/oncegate.toml ]] || fail "the image has no configuration file"
     [[ -d $root/var/lib/oncegate ]] || fail "the image has no state directory"
-    expect "shells" "" "$(find "$root" -name sh -o -name bash -o -name dash -o -name busybox)"
+    expect_no_output "shells" find "$root" -name sh -o -name bash -o -name dash -o -name busybox
 
     for file in LICENSE-APACHE LICENSE-MIT LICENSE-THIRD-PARTY; do
         cmp "$file" "$share/doc/oncegate/$file"
@@ -47,8 +47,8 @@ image_files() {
 image_binary() {
     local binary=$folder/image/oncegate libraries glibc
     libraries=$(readelf -d "$binary" | sed -n 's/.*(NEEDED).*\[\(.*\)\]/\1/p')
-    expect "libraries missing from the base image" "" \
-        "$(grep -vxE 'lib[cm]\.so\.6|libpthread\.so\.0|libdl\.so\.2|libgcc_s\.so\.1|ld-linux.*' <<<"$libraries")"
+    expect_no_output "libraries missing from the base image" \
+        sed -E '/^(lib[cm]\.so\.6|libpthread\.so\.0|libdl\.so\.2|libgcc_s\.so\.1|ld-linux.*)$/d' <<<"$libraries"
 
     glibc=$(readelf -V "$binary" | grep -o 'GLIBC_[0-9.]*' | sort -V | tail -n 1)
     printf '%s\n' "$glibc" GLIBC_2.41 | sort -CV || fail "the binary needs $glibc"

@@ -161,7 +161,7 @@ api_deployed() {
 
     start_slow_payment api-deployed 11 8
     operate 'compose up'
-    [[ $(container api) != "$old_api" ]] || fail "the API was not replaced"
+    expect_change "the API's container" "$old_api" "$(container api)"
     expect "the payment" "201 executed pay_11" "$(response_to api-deployed)"
 
     wait_for_proxy

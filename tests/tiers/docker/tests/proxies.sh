@@ -151,7 +151,7 @@ php_deployed() {
         start_slow_order "deploy-$service"
         follow "$operations" 'Deploy your API'
 
-        [[ $(container "$service") != "$before" ]] || fail "$service was not replaced"
+        expect_change "the container of $service" "$before" "$(container "$service")"
         expect "the running payment" "201 executed deploy-$service" "$(response_to "deploy-$service")"
         wait_until 30 "its retry is replayed" prints "201 replayed deploy-$service" retry_order "deploy-$service"
     done
@@ -328,7 +328,8 @@ shared_network() {
     replace Caddyfile api:9000 "$(quoted "$proxies_page" -oncegate-):9181"
     quietly enter 'docker compose exec caddy caddy reload'
     enforce_and_check
-    expect "connections to the other project" "" "$(docker logs other 2>&1 | grep Accepted)"
+    docker logs other >"$folder/other.log" 2>&1
+    expect_no_output "connections to the other project" sed -n /Accepted/p "$folder/other.log"
 
     quietly docker rm --force other
     remove_site
