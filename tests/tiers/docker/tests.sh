@@ -30,6 +30,7 @@ run_tests() {
     check "the private test shows each mistake" mistakes_shown
     check "the project switches and enforces, and only nginx's restart interrupts it" adopted
     check "nginx's access rules, mirror, paths and WebSocket work as before" survey_unchanged
+    check "the site stays up after a failed request, on a network with IPv6" one_request_failed
     check "only the reader and the container can read the secrets" secrets_stay_private
     check "the cron lines are silent until there is a problem" cron_lines
     check "a checkout keeps the keys, and cron reports an undone edit of the proxy" checked_out

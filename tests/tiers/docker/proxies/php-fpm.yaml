@@ -12,3 +12,7 @@ services:
     labels: [web-version=1]
     ports: ["80:80", "443:443"]
     volumes: [".:/etc/nginx:ro", ".:/app:ro", "../tls:/tls:ro"]
+networks:
+  default:
+    enable_ipv6: true
+    ipam: { config: [{ subnet: "fd00:9181::/64" }] }

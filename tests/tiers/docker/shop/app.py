@@ -53,6 +53,10 @@ def application(environ, start_response):
     if "HTTP_X_SURVEY" in environ:
         log_survey(environ)
 
+    headers = [("Content-Type", "application/json"), ("Cache-Control", "no-store")]
+    if environ["QUERY_STRING"] == "large-header":
+        headers.append(("X-Large", "x" * 8192))
+
     status, document = respond(environ)
-    start_response(status, [("Content-Type", "application/json"), ("Cache-Control", "no-store")])
+    start_response(status, headers)
     return [json.dumps(document).encode() + b"\n"]

@@ -21,5 +21,9 @@ services:
     command: redis-server --requirepass ${REDIS_PASSWORD:?}
     environment: ["REDISCLI_AUTH=${REDIS_PASSWORD:?}"]
     restart: always
+networks:
+  default:
+    enable_ipv6: true
+    ipam: { config: [{ subnet: "fd00:9181::/64" }] }
 volumes:
   db:

@@ -224,6 +224,16 @@ adopted() {
     expect_their_data
 }
 
+# If a name has several addresses, nginx avoids one for ten seconds after a failure. oncegate listens only on IPv4.
+one_request_failed() {
+    local address
+    address=$(field '{{.NetworkSettings.Networks.shop_default.GlobalIPv6Address}}' "$(container oncegate)")
+    [[ $address == *:* ]] || fail "$title: oncegate has no IPv6 address"
+
+    expect "a response whose header is too large for nginx" 502 "$(status_at "$public/health?large-header")"
+    expect "the next response" 200 "$(status_at "$public/health")"
+}
+
 secrets_stay_private() {
     expect_no_output "secrets that every user can read" find "$included"/{.env,config/*.key} -perm -o=r
     expect "the keys' owners" "$reader:65532" "$(stat -c %u:%g "$included"/config/*.key | sort -u)"
