@@ -205,12 +205,15 @@ adopted() {
     follow "$guide" 'Test privately'
     count_readers_order
 
+    # A valid configuration must not pass if it lacks the edit.
+    expect_failure 1 'test is successful' run_for_proxy proxy 'nginx -T'
+
     point_nginx_at_oncegate
     replace nginx.conf 'mirror /audit;' 'mirror /audit; proxy_pass http://api:9000;'
-    expect_failure 1 duplicate run_for_proxy proxy 'nginx -t'
+    expect_failure 1 duplicate run_for_proxy proxy 'nginx -T'
     replace nginx.conf ' proxy_pass http://api:9000;' ''
 
-    apply_edit proxy 'nginx -t'
+    apply_edit proxy 'nginx -T'
     quietly enter 'git add --all && git commit -m "Use oncegate"'
     follow "$guide" 'Enforce'
     follow "$guide" 'Check that it works'

@@ -94,7 +94,7 @@ nginx_with_prefix() {
 
     change_nginx_address prefix.conf
     replace prefix.conf 'location /v1/ {' "location /v1/ { $(nginx_headers) $(quoted "$proxies_page" proxy_redirect)"
-    apply_edit web 'nginx -t'
+    apply_edit web 'nginx -T'
     enforce_and_check
     expect "the redirect" "$public/health" "$(redirect_target)"
     stop_visitor
@@ -124,7 +124,7 @@ php_adopted() {
     quietly enter "grep -vE '^ *(listen|mirror|add_header|error_page) ' site.conf >private.conf"
     edit private.conf "$(printed "$proxies_page" @no_response)"
     replace nginx.conf 'include site.conf;' 'include site.conf; include private.conf;'
-    apply_edit web 'nginx -t'
+    apply_edit web 'nginx -T'
     test_privately
 
     # Each script gets a copy of the site's location, which has one more line than the printed one.
@@ -132,7 +132,7 @@ php_adopted() {
     location=$(printed "$proxies_page" /auth.php | sed '/SCRIPT_FILENAME/a mirror /audit.php;')
     replace site.conf 'fastcgi_pass php-fpm:9000;' "$(printed "$proxies_page" '$request_uri')"
     replace site.conf 'root /app;' "root /app; $location ${location/auth/audit} ${location/auth/login}"
-    apply_edit web 'nginx -t'
+    apply_edit web 'nginx -T'
     enforce_and_check
     stop_visitor
 }
