@@ -74,6 +74,7 @@ class Team:
         self.shell(start)
 
     def switch_port(self):
+        self.shell(*blocks("5. Send", "sh"))
         apply_diff(self.deployment, *blocks("5. Send", "diff deployment.yaml"))
 
     def enforce(self):
