@@ -191,7 +191,7 @@ php_unreachable() {
     for address in php-fpm:1 192.0.2.1:9000 missing:9000; do
         order=${address%:*}
         rule="if (\$request_method = POST) { set \$php $address; }"
-        replace private.conf 'php-fpm:9000;' "php-fpm:9000; $rule"
+        replace private.conf 'php-fpm.:9000;' "php-fpm.:9000; $rule"
         reload_nginx web
         start_order "$order"
         expect "the payment to $address" "503 released " "$(response_to "$order")"
