@@ -165,12 +165,7 @@ pub(crate) fn to_store_error(error: RedisError) -> StoreError {
 /// Converts a refusal into a [`Refusal`] with the message `CODE: remedy (detail)`. Returns `None`
 /// for any other error.
 pub(in crate::store) fn to_refusal(error: &RedisError) -> Option<Refusal> {
-    // The `redis` crate reports a failed login without the server's error code.
-    let code = if error.kind() == ErrorKind::AuthenticationFailed {
-        "WRONGPASS"
-    } else {
-        error.code()?
-    };
+    let code = error_code(error)?;
     let detail = error.detail().unwrap_or_default();
 
     let remedy = if code == "ERR" {
@@ -189,6 +184,16 @@ pub(in crate::store) fn to_refusal(error: &RedisError) -> Option<Refusal> {
         cause: refusal_cause(code, detail),
         message,
     })
+}
+
+/// Returns the server's error code, but `WRONGPASS` for every failed login. A server that has no
+/// password refuses one with a plain `ERR`.
+fn error_code(error: &RedisError) -> Option<&str> {
+    if error.kind() == ErrorKind::AuthenticationFailed {
+        Some("WRONGPASS")
+    } else {
+        error.code()
+    }
 }
 
 fn refusal_kind(code: &str) -> RefusalKind {
@@ -260,7 +265,7 @@ pub(crate) fn timed_out() -> StoreError {
 /// configuration. Examples are a wrong password, and a `store.url` that names a replica
 /// (`READONLY`) or names a cluster node as a single server (`MOVED`).
 pub(crate) fn is_misconfiguration(error: &RedisError) -> bool {
-    match error.code() {
+    match error_code(error) {
         Some("NOAUTH" | "WRONGPASS" | "NOPERM" | "DENIED" | "NOPROTO" | "READONLY" | "MOVED") => {
             true
         }
@@ -270,7 +275,7 @@ pub(crate) fn is_misconfiguration(error: &RedisError) -> bool {
             let is_transient = detail.starts_with(TOO_MANY_CLIENTS);
             is_refusal && !is_transient
         }
-        Some(_) | None => error.kind() == ErrorKind::AuthenticationFailed,
+        Some(_) | None => false,
     }
 }
 
