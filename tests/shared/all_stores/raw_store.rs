@@ -15,7 +15,7 @@ use crate::support::{backend::Backend, postgres::PostgresServer, proxy::ProxyBui
 pub(crate) enum RawStore<'a> {
     Embedded(PathBuf),
     Postgres(&'a PostgresServer),
-    Redis(redis::Connection),
+    Redis(Box<redis::Connection>),
 }
 
 impl<'a> RawStore<'a> {
@@ -23,12 +23,10 @@ impl<'a> RawStore<'a> {
         match backend {
             Backend::Embedded => Self::Embedded(config.dir().join("records.db")),
             Backend::Postgres(server) => Self::Postgres(server),
-            Backend::Redis(server) => Self::Redis(
-                redis::Client::open(server.url())
-                    .unwrap()
-                    .get_connection()
-                    .unwrap(),
-            ),
+            Backend::Redis(server) => {
+                let client = redis::Client::open(server.url()).unwrap();
+                Self::Redis(Box::new(client.get_connection().unwrap()))
+            }
             Backend::Memory => panic!("the memory store has no format"),
         }
     }
