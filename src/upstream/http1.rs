@@ -1,5 +1,7 @@
-//! HTTP/1.1 upstream connections: sending one request, and deciding whether its response allows
-//! reuse.
+//! Sends one request on an HTTP/1.1 upstream connection.
+//!
+//! Reuse is off by default, so the connection is closed after its response. If
+//! `upstream.idle_reuse` turns reuse on, the connection returns to the pool:
 //!
 //! ```text
 //!                 checkout                send               read to the end

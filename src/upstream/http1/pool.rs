@@ -1,5 +1,8 @@
 //! The idle HTTP/1.1 connections to one address, and the evidence that they are safe to reuse.
 //!
+//! Reuse is off by default, and the pool then stays empty. The rest of this comment applies only if
+//! `upstream.idle_reuse` turns reuse on.
+//!
 //! The upstream may close an idle connection just as a request is sent on it. The proxy then cannot
 //! tell whether the request was read, so its outcome is unknown.
 //!
