@@ -14,6 +14,10 @@ GROUPS = {
         "nginx, auth_request": "nginx, with a lookup",
         "oncegate, Redis": "oncegate, first execution, Redis, with a lookup",
     },
+    "With reuse": {
+        "nginx, proxy only": "nginx, with reuse",
+        "oncegate, Redis": "oncegate, first execution, Redis, with reuse",
+    },
     "Replay": {f"oncegate, {store}": f"oncegate, replay, {store}" for store in STORES},
 }
 WIDTH, MARGIN, BAR_X, MAX_BAR_WIDTH, ROW_HEIGHT = 800, 24, 320, 395, 28
@@ -65,13 +69,17 @@ def draw(report):
             y += ROW_HEIGHT
         y += 16
 
-    elements += [
-        text(MARGIN, y + 8, "note", f"Client, proxy, store and API share {cores} cores. Redis persistence is off."),
-        text(MARGIN, y + 26, "note", "Both proxies open a connection to the API for each request."),
-        text(MARGIN, y + 44, "note", f"Measured on {date} with the {build}"),
+    notes = [
+        f"Client, proxy, store and API share {cores} cores. Redis persistence is off.",
+        "Each request to the API opens a connection, except with reuse. A replay does not reach the API.",
+        "Reuse is nginx's default since 1.29.7. oncegate's bars with a lookup and with reuse are first executions.",
+        f"Measured on {date} with the {build}",
     ]
+    for note in notes:
+        elements.append(text(MARGIN, y + 8, "note", note))
+        y += 18
 
-    height = y + 64
+    height = y + 10
     body = "\n".join(elements)
     return f"""<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{height}" viewBox="0 0 {WIDTH} {height}">
 <title>Requests per second for oncegate and nginx</title>
