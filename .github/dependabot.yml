@@ -11,8 +11,6 @@ updates:
     ignore:
       # Later versions select the ICU backend. See Cargo.toml.
       - dependency-name: idna_adapter
-      # Later versions refuse some valid JSON. See Cargo.toml.
-      - dependency-name: serde_json
 
   - package-ecosystem: github-actions
     directory: /

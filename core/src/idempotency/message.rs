@@ -15,6 +15,7 @@ mod form;
 mod json;
 pub(super) mod multipart;
 mod pointer;
+mod raw_json;
 pub mod request;
 pub mod xml;
 
@@ -22,7 +23,7 @@ use std::{collections::HashMap, str::FromStr};
 
 use http::{HeaderMap, HeaderName, header};
 
-pub use self::{body::Body, fields::Fields, pointer::JsonPointer};
+pub use self::{body::Body, fields::Fields, pointer::JsonPointer, raw_json::RawJson};
 use self::{
     request::{
         Repeated, RequestHead, has_content_encoding, single_header, split_unquoted, trim_ows,
@@ -385,7 +386,6 @@ mod tests {
         }
     }
 
-    /// See the version of `serde_json` in `Cargo.toml`.
     #[test]
     fn no_member_name_makes_json_unreadable() {
         let body = r#"{"id": "k", "metadata": {"$serde_json::private::RawValue": 1}}"#;

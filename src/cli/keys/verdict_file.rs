@@ -7,9 +7,13 @@ mod csv_rows;
 
 use std::{collections::HashMap, path::Path};
 
-use oncegate_core::idempotency::{RecordId, protocol::claim::Attempt};
+use oncegate_core::idempotency::{
+    RecordId,
+    message::{JsonPointer, RawJson},
+    protocol::claim::Attempt,
+};
 use serde::Deserialize;
-use serde_json::{Value, json, value::RawValue};
+use serde_json::{Value, json};
 
 use self::csv_rows::read_csv;
 use crate::{
@@ -237,28 +241,38 @@ fn parse_status(value: &Value) -> Result<Option<u16>, &'static str> {
 
 /// Reads `{"records": [...]}` or a bare array.
 fn read_json(bytes: &[u8]) -> Result<Vec<RawRow>, LineError> {
-    #[derive(Deserialize)]
-    struct Document<'a> {
-        #[serde(borrow)]
-        records: Vec<&'a RawValue>,
-    }
-
-    let parsed = if bytes.trim_ascii_start().starts_with(b"[") {
-        serde_json::from_slice::<Vec<&RawValue>>(bytes)
-    } else {
-        serde_json::from_slice::<Document<'_>>(bytes).map(|document| document.records)
-    };
-    let records = parsed.map_err(|error| LineError::new(error.line(), json_message(&error)))?;
-
     let lines = LineIndex::new(bytes);
+    let text = str::from_utf8(bytes).map_err(|error| {
+        let line = lines.line_at(error.valid_up_to());
+        LineError::new(line, "invalid JSON: save the file as UTF-8")
+    })?;
+
+    let document =
+        RawJson::parse(text).map_err(|error| LineError::new(error.line(), json_message(&error)))?;
+    let Some(records) = json_records(document) else {
+        let message = "expected an array, or an object with one array named `records`";
+        return Err(LineError::new(1, message));
+    };
+
     let mut rows = Vec::new();
     for record in records {
         // The text is a slice of `bytes`, so the difference of their addresses is its offset.
-        let text = record.get();
+        let text = record.text();
         let offset = text.as_ptr().addr() - bytes.as_ptr().addr();
         rows.push(read_json_record(text, lines.line_at(offset)));
     }
     Ok(rows)
+}
+
+fn json_records(document: RawJson<'_>) -> Option<impl Iterator<Item = RawJson<'_>>> {
+    let path = if document.text().starts_with('[') {
+        ""
+    } else {
+        "/records"
+    };
+
+    let pointer = JsonPointer::parse(path).ok()?;
+    pointer.select(document).ok()??.elements()
 }
 
 fn read_json_record(text: &str, first_line: usize) -> RawRow {
@@ -433,6 +447,12 @@ mod tests {
             ),
             ("{\"records\": [\n{},\n".to_owned(), 3, "JSON"),
             ("{}".to_owned(), 1, "`records`"),
+            (
+                r#"{"records": [], "records": []}"#.to_owned(),
+                1,
+                "`records`",
+            ),
+            ("{\"\\u0072ecords\": [\n7]}".to_owned(), 2, "each record"),
             ("[\n7]".to_owned(), 2, "object"),
             (
                 "[\n{\"id\": \"ID1\",\n\"verdict\": true}]".to_owned(),

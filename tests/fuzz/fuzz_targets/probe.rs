@@ -102,7 +102,7 @@ fn check(plan: &ProbePlan, verdict: Verdict<'_>, headers: &HeaderMap, document: 
     match verdict {
         Verdict::Executed(element) => {
             let element: Value =
-                serde_json::from_str(element.expect("an element").get()).expect("valid JSON");
+                serde_json::from_str(element.expect("an element").text()).expect("valid JSON");
             assert!(
                 elements.contains(&element) && is_match(&element),
                 "another operation is replayed"

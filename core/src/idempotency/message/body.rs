@@ -1,9 +1,7 @@
 //! The body of a message, with what its `Content-Type` and its first bytes say about its format.
 
-use serde_json::value::RawValue;
-
 use super::{
-    ExtractError,
+    ExtractError, RawJson,
     request::{at_most_one, trim_ows, unquote},
     to_text,
 };
@@ -24,33 +22,22 @@ pub struct Body<'a> {
 }
 
 impl<'a> Body<'a> {
-    /// Parses the content as JSON, whatever the media type is. `serde_json::Value` is unsuitable as
-    /// the result, because it rounds large integers and hides repeated members.
+    /// Parses the content as JSON, whatever the media type is.
     ///
     /// # Errors
     /// Fails with `Malformed` if the content is invalid but seems to be meant as JSON, with
     /// `OtherFormat` if it does not, and with `TooLarge` if it is nested too deeply.
-    pub(crate) fn json(&self) -> Result<&'a RawValue, ExtractError> {
+    pub(crate) fn json(&self) -> Result<RawJson<'a>, ExtractError> {
         // The depth is checked before parsing, to bound the parser's memory.
         if self.resembles_json() && is_nested_too_deeply(self.content) {
             return Err(ExtractError::TooLarge);
         }
 
-        match serde_json::from_slice(self.content) {
-            Ok(document) => Ok(document),
-            Err(_) if self.is_meant_as_json() => Err(ExtractError::Malformed),
-            Err(_) => Err(ExtractError::OtherFormat),
+        match RawJson::from_bytes(self.content) {
+            Some(document) => Ok(document),
+            None if self.is_meant_as_json() => Err(ExtractError::Malformed),
+            None => Err(ExtractError::OtherFormat),
         }
-    }
-
-    /// Returns the content if it is text that starts like a JSON object or array, and is safe to
-    /// parse. It may still be malformed.
-    pub(super) fn json_container(&self) -> Option<&'a str> {
-        let is_container = matches!(self.content.trim_ascii_start(), [b'{' | b'[', ..]);
-        if !is_container || is_nested_too_deeply(self.content) {
-            return None;
-        }
-        str::from_utf8(self.content).ok()
     }
 
     pub(super) fn trimmed_text(&self) -> Result<Option<String>, ExtractError> {

@@ -2,10 +2,8 @@
 
 use std::{borrow::Cow, collections::HashMap, ops::Range};
 
-use serde_json::value::RawValue;
-
 use super::{
-    Body, ExtractError, FieldSource, Message, check_length, form,
+    Body, ExtractError, FieldSource, Message, RawJson, check_length, form,
     json::{self, Target},
     pointer::{scalar, text},
     xml::{self, Selection},
@@ -40,20 +38,20 @@ pub(crate) struct Reading {
     pub(crate) range: Result<Option<Range<usize>>, ExtractError>,
 }
 
-fn is_set(value: &RawValue) -> bool {
-    match value.get().strip_prefix('[') {
+fn is_set(value: RawJson<'_>) -> bool {
+    match value.text().strip_prefix('[') {
         Some(elements) => elements.trim_ascii_start() != "]",
-        None => !matches!(value.get(), "null" | "false"),
+        None => !matches!(value.text(), "null" | "false"),
     }
 }
 
-fn limited_scalar(value: &RawValue) -> Result<Option<String>, ExtractError> {
+fn limited_scalar(value: RawJson<'_>) -> Result<Option<String>, ExtractError> {
     // An object or array is not copied, so it may have any length.
-    if value.get().starts_with(['{', '[']) {
+    if value.text().starts_with(['{', '[']) {
         return Ok(None);
     }
 
-    check_length(value.get().as_bytes())?;
+    check_length(value.text().as_bytes())?;
     Ok(scalar(value))
 }
 
@@ -90,13 +88,13 @@ impl Reading {
     fn from_json(target: Result<Target<'_>, ExtractError>, body: &[u8]) -> Self {
         match target {
             Ok(Target::Value(value)) => {
-                let start = value.get().as_ptr().addr() - body.as_ptr().addr();
+                let start = value.text().as_ptr().addr() - body.as_ptr().addr();
                 Self {
                     is_present: Ok(is_set(value)),
                     scalar: limited_scalar(value),
                     is_member_of_array: false,
                     text: text(value),
-                    range: Ok(Some(start..start + value.get().len())),
+                    range: Ok(Some(start..start + value.text().len())),
                 }
             }
             Ok(Target::Absent) => Self::ABSENT,
@@ -267,7 +265,7 @@ impl<'a> Fields<'a> {
             Ok(values.into_iter().map(Reading::from_text).collect())
         });
         in_json.read_body(message, |body, pointers| {
-            let targets = json::select_in_body(body, pointers)?.into_iter();
+            let targets = json::select_all(body.json()?, pointers).into_iter();
             Ok(targets
                 .map(|target| Reading::from_json(target, message.body))
                 .collect())

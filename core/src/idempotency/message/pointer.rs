@@ -1,8 +1,6 @@
 //! The location of one value in a JSON document, such as `/data/items/0/id`.
 
-use serde_json::value::RawValue;
-
-use super::{ExtractError, Message, ParseSourceError, check_length, json};
+use super::{ExtractError, Message, ParseSourceError, RawJson, check_length, json};
 
 /// A JSON Pointer (RFC 6901).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -51,11 +49,8 @@ impl JsonPointer {
     /// # Errors
     /// Fails if a member on the way is repeated, or could be confused with one whose name cannot be
     /// decoded.
-    pub(crate) fn select<'a>(
-        &self,
-        document: &'a RawValue,
-    ) -> Result<Option<&'a RawValue>, ExtractError> {
-        let target = json::select_all(document, &[self.segments()])?
+    pub fn select<'a>(&self, document: RawJson<'a>) -> Result<Option<RawJson<'a>>, ExtractError> {
+        let target = json::select_all(document, &[self.segments()])
             .pop()
             .transpose()?;
         Ok(target.and_then(json::Target::value))
@@ -72,7 +67,7 @@ impl JsonPointer {
             return false;
         };
 
-        let bytes = document.get().bytes();
+        let bytes = document.text().bytes();
         if bytes.filter(|byte| !byte.is_ascii_whitespace()).eq(*b"{}") {
             return true;
         }
@@ -80,12 +75,10 @@ impl JsonPointer {
         let prefixes: Vec<_> = (0..=self.segments.len())
             .map(|length| &self.segments[..length])
             .collect();
-        json::select_all(document, &prefixes).is_ok_and(|targets| {
-            let mut on_path = targets
-                .into_iter()
-                .filter_map(|target| target.ok()?.value());
-            on_path.any(|value| value.get() == "null")
-        })
+        json::select_all(document, &prefixes)
+            .into_iter()
+            .filter_map(|target| target.ok()?.value())
+            .any(|value| value.text() == "null")
     }
 
     pub(crate) fn split_last(&self) -> Option<(Self, &str)> {
@@ -99,7 +92,7 @@ impl JsonPointer {
 
     /// Returns the string that the pointer selects in `document`, or the number or boolean as it is
     /// written. Returns `None` for any other value, and instead of an error.
-    pub fn scalar(&self, document: &RawValue) -> Option<String> {
+    pub fn scalar(&self, document: RawJson<'_>) -> Option<String> {
         let value = self.select(document).ok().flatten()?;
         scalar(value)
     }
@@ -109,8 +102,8 @@ impl JsonPointer {
 ///
 /// # Errors
 /// Fails if the value has another type or exceeds 1 MiB.
-pub(super) fn text(value: &RawValue) -> Result<Option<String>, ExtractError> {
-    let json = value.get();
+pub(super) fn text(value: RawJson<'_>) -> Result<Option<String>, ExtractError> {
+    let json = value.text();
     check_length(json.as_bytes())?;
 
     // An integer is copied instead of parsed, because it may be too large for any number type.
@@ -124,10 +117,10 @@ pub(super) fn text(value: &RawValue) -> Result<Option<String>, ExtractError> {
 
 /// Returns a string decoded, and a number or boolean as it is written. Returns `None` for an
 /// object, an array or `null`.
-pub(super) fn scalar(value: &RawValue) -> Option<String> {
-    let json = value.get();
+pub(super) fn scalar(value: RawJson<'_>) -> Option<String> {
+    let json = value.text();
     if json.starts_with('"') {
-        return serde_json::from_str(json).ok();
+        return value.decode_string().map(String::from);
     }
     if json.starts_with(['{', '[']) || json == "null" {
         return None;

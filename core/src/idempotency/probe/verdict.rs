@@ -34,12 +34,11 @@
 //! Times are compared in whole seconds, which is the resolution of `Date` and of many APIs.
 
 use http::{HeaderMap, StatusCode, header};
-use serde_json::value::RawValue;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
 use crate::idempotency::{
     WallMillis,
-    message::{FieldSource, JsonPointer, Message},
+    message::{FieldSource, JsonPointer, Message, RawJson},
     policy::probe_plan::{ProbePlan, Search, Values},
 };
 
@@ -70,7 +69,7 @@ pub struct ProbeResponse<'b> {
 #[must_use]
 pub enum Verdict<'b> {
     /// The operation was executed. For a search, this holds the operation's element.
-    Executed(Option<&'b RawValue>),
+    Executed(Option<RawJson<'b>>),
     /// The operation has not been executed so far.
     NotExecuted,
 }
@@ -166,7 +165,7 @@ struct AgeRule<'s> {
 }
 
 impl AgeRule<'_> {
-    fn age(&self, element: &RawValue) -> Age {
+    fn age(&self, element: RawJson<'_>) -> Age {
         // Without `probe.timestamp`, any element can be the operation's.
         let (Some(timestamp), Some(date)) = (self.timestamp, self.date) else {
             return Age::Recent;
@@ -218,13 +217,13 @@ struct ExpectedMember<'s> {
 }
 
 impl ExpectedMember<'_> {
-    fn is_in(&self, element: &RawValue) -> bool {
+    fn is_in(&self, element: RawJson<'_>) -> bool {
         self.pointer.scalar(element).as_ref() == Some(&self.value)
     }
 
     /// Returns whether the member is repeated or unreadable in `element`, or is the expected number
     /// in another format, such as `10.50` for `10.5`.
-    fn may_be_in(&self, element: &RawValue) -> bool {
+    fn may_be_in(&self, element: RawJson<'_>) -> bool {
         if self.pointer.select(element).is_err() {
             return true;
         }
@@ -252,17 +251,19 @@ struct Expected<'s> {
 }
 
 impl<'s> Expected<'s> {
-    fn matches(&self, element: &RawValue) -> bool {
+    fn matches(&self, element: RawJson<'_>) -> bool {
         self.members.iter().all(|member| member.is_in(element))
     }
 
-    fn nearly_matches(&self, element: &RawValue) -> bool {
+    fn nearly_matches(&self, element: RawJson<'_>) -> bool {
         self.differences(element)
             .all(|member| member.may_be_in(element))
     }
 
-    fn differences(&self, element: &RawValue) -> impl Iterator<Item = &ExpectedMember<'s>> {
-        self.members.iter().filter(|member| !member.is_in(element))
+    fn differences(&self, element: RawJson<'_>) -> impl Iterator<Item = &ExpectedMember<'s>> {
+        self.members
+            .iter()
+            .filter(move |member| !member.is_in(element))
     }
 }
 
@@ -357,7 +358,7 @@ impl Search {
         }
 
         // Neither verdict is safe while an element may still be the operation's.
-        for element in &elements {
+        for &element in &elements {
             if age_rule.age(element) != Age::Old && expected.nearly_matches(element) {
                 return Err(InconclusiveReason::NearMatch);
             }
@@ -385,12 +386,11 @@ impl Search {
         Ok(Expected { members })
     }
 
-    fn elements<'b>(&self, body: &'b [u8]) -> Result<Vec<&'b RawValue>, InconclusiveReason> {
-        let document: &RawValue =
-            serde_json::from_slice(body).map_err(|_| InconclusiveReason::NotJson)?;
+    fn elements<'b>(&self, body: &'b [u8]) -> Result<Vec<RawJson<'b>>, InconclusiveReason> {
+        let document = RawJson::from_bytes(body).ok_or(InconclusiveReason::NotJson)?;
 
         let Some(results) = &self.results else {
-            if !document.get().starts_with('{') {
+            if !document.text().starts_with('{') {
                 return Err(InconclusiveReason::NotAnObject);
             }
             return Ok(vec![document]);
@@ -399,13 +399,14 @@ impl Search {
         let Ok(Some(array)) = results.select(document) else {
             return Err(InconclusiveReason::NoArray);
         };
-        serde_json::from_str(array.get()).map_err(|_| InconclusiveReason::NoArray)
+        let elements = array.elements().ok_or(InconclusiveReason::NoArray)?;
+        Ok(elements.collect())
     }
 
     /// Checks that the operation has no element at all, given that none of `elements` is its own.
     fn prove_absence(
         &self,
-        elements: &[&RawValue],
+        elements: &[RawJson<'_>],
         counts: MatchCounts,
         age_rule: &AgeRule<'_>,
         response: &Message<'_>,
@@ -413,7 +414,7 @@ impl Search {
         // Without `probe.results`, the body is the one object that the operation would change. It
         // shows that the operation did not run only if its last change predates the attempt.
         if self.results.is_none() {
-            let is_old = |object: &&RawValue| age_rule.age(object) == Age::Old;
+            let is_old = |&object| age_rule.age(object) == Age::Old;
             if elements.iter().all(is_old) {
                 return Ok(());
             }
@@ -442,7 +443,7 @@ impl Search {
         };
         let closest = elements
             .into_iter()
-            .min_by_key(|element| expected.differences(element).count());
+            .min_by_key(|&element| expected.differences(element).count());
         let Some(element) = closest else {
             return Vec::new();
         };
@@ -460,10 +461,10 @@ impl Search {
 }
 
 fn recent_matches<'b>(
-    elements: &[&'b RawValue],
+    elements: &[RawJson<'b>],
     expected: &Expected<'_>,
     age_rule: &AgeRule<'_>,
-) -> Result<Vec<&'b RawValue>, InconclusiveReason> {
+) -> Result<Vec<RawJson<'b>>, InconclusiveReason> {
     let mut recent = Vec::new();
 
     for &element in elements {
@@ -497,9 +498,9 @@ fn check_total(
     Ok(())
 }
 
-fn describe_member(pointer: &JsonPointer, element: &RawValue) -> String {
+fn describe_member(pointer: &JsonPointer, element: RawJson<'_>) -> String {
     let found = match pointer.select(element) {
-        Ok(Some(value)) => value.get(),
+        Ok(Some(value)) => value.text(),
         Ok(None) | Err(_) => "missing",
     };
     format!("{} is {found}", pointer.as_str())

@@ -11,6 +11,7 @@
 use http::{HeaderValue, StatusCode, header};
 use oncegate_core::idempotency::{
     ProbePlan, StoredBody, StoredResponse,
+    message::RawJson,
     policy::{
         Policy,
         probe_plan::{Placeholder, ProbePath, Search, Values},
@@ -18,7 +19,6 @@ use oncegate_core::idempotency::{
     probe::{control::Control, decoy::decoy, verdict::Verdict},
     record::response::{is_replayable, replayable_headers},
 };
-use serde_json::value::RawValue;
 
 use super::{
     Failure, Proof,
@@ -169,7 +169,7 @@ impl<'a> Probe<'a> {
         &mut self,
         plan: &ProbePlan,
         path: &ProbePath,
-        element: &RawValue,
+        element: RawJson<'_>,
         values: Values<'_>,
     ) -> Result<Fetched, Failure> {
         let values_with_result = |placeholder: &Placeholder| {

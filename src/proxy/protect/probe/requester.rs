@@ -8,7 +8,7 @@ use oncegate_core::{
     idempotency::{
         NotStored, Overload, ProbePlan, StoredBody, WallMillis,
         identity::{caller::is_csrf_header, fingerprint::selects_operation},
-        message::request::filter_headers,
+        message::{RawJson, request::filter_headers},
         policy::{
             AuthorizeRequest, Policy,
             response_conditions::{PossibleFailure, ResponseFields},
@@ -17,7 +17,6 @@ use oncegate_core::{
     },
     routes::Route,
 };
-use serde_json::value::RawValue;
 use tokio::time::timeout;
 
 use super::Failure;
@@ -278,7 +277,7 @@ pub(super) struct Fetched {
 
 impl Fetched {
     /// Returns a response whose body is only `element`, one member of a JSON list in this body.
-    pub(super) fn with_element(&self, element: &RawValue) -> Self {
+    pub(super) fn with_element(&self, element: RawJson<'_>) -> Self {
         let mut headers = HeaderMap::new();
         headers.insert(
             header::CONTENT_TYPE,
@@ -289,7 +288,7 @@ impl Fetched {
             status: StatusCode::OK,
             headers,
             body: StoredBody::Full {
-                bytes: element.get().to_owned().into(),
+                bytes: element.text().to_owned().into(),
                 trailers: Vec::new(),
             },
             received_at: self.received_at,

@@ -1,0 +1,126 @@
+//! The text of a JSON value.
+//!
+//! serde_json's `RawValue` needs the feature `raw_value`, which gives a special meaning to one
+//! member name in every document. `deny.toml` therefore bans that feature.
+
+use std::{borrow::Cow, iter};
+
+use serde::de::IgnoredAny;
+
+/// One valid JSON value (RFC 8259) as it is written, without surrounding whitespace. It is a slice
+/// of its document.
+///
+/// Unlike `serde_json::Value`, it keeps large integers and repeated members. No method recurses,
+/// however deeply the value is nested.
+#[derive(Clone, Copy, Debug)]
+pub struct RawJson<'a>(&'a str);
+
+impl<'a> RawJson<'a> {
+    /// Validates a whole document.
+    ///
+    /// # Errors
+    /// Fails unless `document` is exactly one JSON value.
+    pub fn parse(document: &'a str) -> serde_json::Result<Self> {
+        serde_json::from_str::<IgnoredAny>(document)?;
+        Ok(Self(document.trim_ascii()))
+    }
+
+    /// Validates a whole document. Returns `None` unless it is exactly one JSON value in UTF-8.
+    pub(crate) fn from_bytes(document: &'a [u8]) -> Option<Self> {
+        Self::parse(str::from_utf8(document).ok()?).ok()
+    }
+
+    /// Returns the text, which includes the quotes and escapes of a string.
+    pub fn text(self) -> &'a str {
+        self.0
+    }
+
+    /// Decodes a string. Returns `None` for any other value, and for a string with an unpaired
+    /// surrogate.
+    pub(super) fn decode_string(self) -> Option<Cow<'a, str>> {
+        let content = self.0.strip_prefix('"')?.strip_suffix('"')?;
+        if content.contains('\\') {
+            return serde_json::from_str(self.0).ok().map(Cow::Owned);
+        }
+        Some(Cow::Borrowed(content))
+    }
+
+    /// Returns the elements of an array, or `None` for any other value.
+    pub fn elements(self) -> Option<impl Iterator<Item = Self>> {
+        self.0.strip_prefix('[').map(children)
+    }
+
+    /// Returns the name and value of each member of an object, or `None` for any other value.
+    pub(super) fn members(self) -> Option<impl Iterator<Item = (Self, Self)>> {
+        let mut children = children(self.0.strip_prefix('{')?);
+        Some(iter::from_fn(move || children.next().zip(children.next())))
+    }
+}
+
+/// Returns the names and values in `rest`, which is a valid object or array without its first byte.
+fn children(mut rest: &str) -> impl Iterator<Item = RawJson<'_>> {
+    iter::from_fn(move || {
+        rest = rest.trim_start_matches([',', ':', ' ', '\t', '\r', '\n']);
+        if rest.starts_with([']', '}']) {
+            return None;
+        }
+
+        let mut values = serde_json::Deserializer::from_str(rest).into_iter::<IgnoredAny>();
+        values.next()?.ok()?;
+
+        let (child, after) = rest.split_at_checked(values.byte_offset())?;
+        rest = after;
+        Some(RawJson(child))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const VALUES: [&str; 9] = [
+        "0",
+        "-1.50e999",
+        "null",
+        "true",
+        r#""""#,
+        r#""é\",:]}\ud800""#,
+        "[]",
+        "[ [1], 2 ]",
+        r#"{"$serde_json::private::RawValue": "["}"#,
+    ];
+
+    #[test]
+    fn children_keep_their_text() {
+        for value in VALUES {
+            for space in ["", " \t\r\n"] {
+                let array = ["", "[", value, ",", value, "]", ""].join(space);
+                let elements = RawJson::parse(&array).unwrap().elements().unwrap();
+                assert_eq!(Vec::from_iter(elements.map(RawJson::text)), [value; 2]);
+
+                let member = [r#""a""#, ":", value].join(space);
+                let object = ["", "{", &member, ",", &member, "}", ""].join(space);
+                let members = RawJson::parse(&object).unwrap().members().unwrap();
+                let texts = members.map(|(name, value)| (name.text(), value.text()));
+                assert_eq!(Vec::from_iter(texts), [(r#""a""#, value); 2]);
+            }
+        }
+    }
+
+    #[test]
+    fn only_one_whole_value_in_utf8_is_valid() {
+        for document in ["", "[1,]", "[1:2]", r#"{"a",1}"#, "{1:2}", "1 2", "\x0C1"] {
+            assert!(RawJson::parse(document).is_err(), "{document}");
+        }
+        assert!(RawJson::from_bytes(b"[\"\xE9\"]").is_none());
+    }
+
+    #[test]
+    fn nesting_takes_no_stack() {
+        let document = "[".repeat(100_000) + &"]".repeat(100_000);
+
+        let elements = RawJson::parse(&document).unwrap().elements().unwrap();
+
+        assert_eq!(elements.count(), 1);
+    }
+}
