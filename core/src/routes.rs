@@ -25,7 +25,7 @@ pub mod samples;
 mod template;
 mod when;
 
-use std::{cell::OnceCell, cmp::Ordering, slice, sync::Arc};
+use std::{cell::OnceCell, cmp::Ordering, collections::HashSet, slice, sync::Arc};
 
 pub use host::HostPattern;
 use http::Method;
@@ -389,10 +389,15 @@ impl RouteTable {
             return admission;
         }
 
+        // Each test reads the whole path, so the client must not decide how many there are.
+        let override_methods: HashSet<Method> = overriding_methods(head.headers)
+            .filter(|method| self.all().any(|route| route.requires_key(method)))
+            .collect();
+
         let bypasses_key = |override_method| {
-            self.override_bypasses_key(head.method, head.authority, head.target, &override_method)
+            self.override_bypasses_key(head.method, head.authority, head.target, override_method)
         };
-        if overriding_methods(head.headers).any(bypasses_key) {
+        if override_methods.iter().any(bypasses_key) {
             return Admission::Reject(Rejection::RequestInvalid(InvalidRequest::MethodOverride));
         }
         admission

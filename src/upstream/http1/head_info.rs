@@ -1,6 +1,6 @@
 //! What the heads of a request and its response mean for an HTTP/1.1 connection.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Version, header, response,
@@ -19,7 +19,7 @@ pub(super) struct RequestInfo {
     /// `None` if the body is sent in chunks.
     body_length: Option<u64>,
     /// The protocols offered in `Upgrade`, in lower case.
-    upgrade: Vec<Vec<u8>>,
+    upgrade: BTreeSet<Vec<u8>>,
     pub(super) uses_connection_auth: bool,
 }
 

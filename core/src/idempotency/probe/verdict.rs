@@ -214,6 +214,8 @@ pub fn parse_time(text: &str) -> Option<i64> {
 struct ExpectedMember<'s> {
     pointer: &'s JsonPointer,
     value: String,
+    /// `value` as a number. A client can make it long, so it is not parsed again for each element.
+    number: Option<Number>,
 }
 
 impl ExpectedMember<'_> {
@@ -229,20 +231,32 @@ impl ExpectedMember<'_> {
         }
 
         let found = self.pointer.scalar(element);
-        found.is_some_and(|found| is_same_number(&found, &self.value))
+        let numbers = found.as_deref().and_then(Number::parse).zip(self.number);
+        numbers.is_some_and(|(found, expected)| found.is_same_as(expected))
     }
 }
 
-fn is_same_number(one: &str, other: &str) -> bool {
-    // Integers are compared exactly, because `f64` rounds large ones.
-    if let (Ok(one), Ok(other)) = (one.parse::<i128>(), other.parse::<i128>()) {
-        return one == other;
+#[derive(Clone, Copy)]
+struct Number {
+    integer: Option<i128>,
+    float: f64,
+}
+
+impl Number {
+    fn parse(text: &str) -> Option<Self> {
+        Some(Self {
+            integer: text.parse().ok(),
+            float: text.parse().ok()?,
+        })
     }
 
-    let (Ok(one), Ok(other)) = (one.parse::<f64>(), other.parse::<f64>()) else {
-        return false;
-    };
-    one == other
+    fn is_same_as(self, other: Self) -> bool {
+        match self.integer.zip(other.integer) {
+            // Integers are compared exactly, because `f64` rounds large ones.
+            Some((one, other)) => one == other,
+            None => self.float == other.float,
+        }
+    }
 }
 
 /// `probe.match`, with the values of one operation in place of its placeholders.
@@ -377,10 +391,14 @@ impl Search {
         let mut members = Vec::new();
 
         for condition in &self.conditions {
-            let value = condition.value.text(values);
+            let value = condition
+                .value
+                .text(values)
+                .map_err(InconclusiveReason::UnusablePlaceholder)?;
             members.push(ExpectedMember {
                 pointer: &condition.pointer,
-                value: value.map_err(InconclusiveReason::UnusablePlaceholder)?,
+                number: Number::parse(&value),
+                value,
             });
         }
         Ok(Expected { members })

@@ -36,3 +36,23 @@ fn token_with_layers_of_json_does_not_stop_a_running_payment() {
         assert_eq!(upstream.executions_total(), 2, "{mode}");
     }
 }
+
+/// Reading the path once for each method would take longer than the client waits.
+#[test]
+fn long_path_with_many_overriding_methods_is_answered() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream)
+        .route("name = 'pay'\npath = '/pay'\nmethods = ['A']\nkey.required = true")
+        .start();
+    let long_path = format!("/%2F{}", "/a".repeat(15_000));
+
+    let repeated = "A,".repeat(15_000);
+    let distinct = (0..7_000).map(|number| format!("{number:X},")).collect();
+    for methods in [repeated, distinct] {
+        let get = |path| proxy.send(&Req::get(path).header("X-HTTP-Method-Override", &methods));
+
+        get(&long_path).assert_unmarked(201);
+        get("/pay").assert_problem(400, "request-invalid", "not-executed");
+    }
+    assert_eq!(upstream.executions_total(), 2);
+}
