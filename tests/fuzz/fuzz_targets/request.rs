@@ -1,0 +1,269 @@
+//! Takes a whole request through route selection, the override check, and the code that finds its
+//! key, caller and fingerprint. Work that grows faster than the request exceeds libFuzzer's
+//! `-timeout`.
+//!
+//! The input's first byte selects a configuration. Each line after it appends to one part of the
+//! request:
+//!
+//! | Bytes of the line | Meaning |
+//! |---|---|
+//! | The first | The entry of [`PARTS`], counted from `A` |
+//! | The second | The fragment is repeated 2ⁿ times, where n is this byte's low four bits |
+//! | The rest | The fragment, in which `~` stands for the number of the repetition |
+//!
+//! For example, `C2/a~` appends `/a0/a1/a2/a3` to the path.
+#![no_main]
+
+use std::{
+    collections::BTreeMap,
+    hint::black_box,
+    sync::{Arc, LazyLock},
+};
+
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use http::{HeaderMap, HeaderName, HeaderValue, Method};
+use libfuzzer_sys::fuzz_target;
+use oncegate_core::{
+    idempotency::{
+        Admission, Caller, Fingerprint, Policy, RecordId, RequestHead, RouteName,
+        identity::caller::VerifiedIdentity,
+        message::JsonPointer,
+        policy::{Anonymous, BodyFormat, Mode, ScopeSource},
+        samples,
+    },
+    routes::{HostPattern, Route, RouteTable, samples::route},
+};
+
+const MAX_HEAD_BYTES: usize = 64 * 1024;
+const MAX_HEADERS: usize = 100;
+const MAX_BODY_BYTES: usize = 128 * 1024;
+
+fuzz_target!(|input: &[u8]| {
+    let Some((&choice, lines)) = input.split_first() else {
+        return;
+    };
+
+    let table = &TABLES[usize::from(choice) % TABLES.len()];
+    Request::new(expand(lines)).handle(table);
+});
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Part {
+    Method,
+    Host,
+    Path,
+    Query,
+    /// The body, in which `^` stands for a line break.
+    Body,
+    /// The payload of a JWT in `Authorization`. The fuzzer could not find its Base64 encoding.
+    Claims,
+    /// Headers of the form `NAME:VALUE`, with a `^` between them.
+    OtherHeaders,
+    /// The value of a header that oncegate reads. A `^` repeats the header.
+    Header(&'static str),
+}
+
+const PARTS: [Part; 26] = [
+    Part::Method,
+    Part::Host,
+    Part::Path,
+    Part::Query,
+    Part::Body,
+    Part::Claims,
+    Part::OtherHeaders,
+    Part::Header("access-control-request-method"),
+    Part::Header("authorization"),
+    Part::Header("connection"),
+    Part::Header("content-encoding"),
+    Part::Header("content-type"),
+    Part::Header("cookie"),
+    Part::Header("forwarded"),
+    Part::Header("idempotency-key"),
+    Part::Header("origin"),
+    Part::Header("signature"),
+    Part::Header("signature-input"),
+    Part::Header("soapaction"),
+    Part::Header("x-api-key"),
+    Part::Header("x-csrf-token"),
+    Part::Header("x-forwarded-host"),
+    Part::Header("x-http-method"),
+    Part::Header("x-http-method-override"),
+    Part::Header("x-method-override"),
+    Part::Header("x-tenant"),
+];
+
+/// Returns the content of each part, as far as it fits in the head or the body.
+fn expand(lines: &[u8]) -> BTreeMap<Part, Vec<u8>> {
+    let mut parts = BTreeMap::<Part, Vec<u8>>::new();
+    let (mut head_room, mut body_room) = (MAX_HEAD_BYTES, MAX_BODY_BYTES);
+
+    for line in lines.split(|&byte| byte == b'\n') {
+        let [letter, exponent, fragment @ ..] = line else {
+            continue;
+        };
+        let part = PARTS[usize::from(letter.wrapping_sub(b'A')) % PARTS.len()];
+        let room = if part == Part::Body {
+            &mut body_room
+        } else {
+            &mut head_room
+        };
+
+        let mut repeated = repeat(fragment, 1 << (exponent % 16), *room);
+        *room -= repeated.len();
+        parts.entry(part).or_default().append(&mut repeated);
+    }
+    parts
+}
+
+fn repeat(fragment: &[u8], count: usize, max_bytes: usize) -> Vec<u8> {
+    let count = count.min(max_bytes / fragment.len().max(1));
+    if !fragment.contains(&b'~') {
+        return fragment.repeat(count);
+    }
+
+    let pieces: Vec<_> = fragment.split(|&byte| byte == b'~').collect();
+    (0..count)
+        .flat_map(|number| pieces.join(number.to_string().as_bytes()))
+        .take(max_bytes)
+        .collect()
+}
+
+#[derive(Default)]
+struct Request {
+    method: Method,
+    authority: String,
+    target: String,
+    headers: HeaderMap,
+    body: Vec<u8>,
+}
+
+impl Request {
+    fn new(parts: BTreeMap<Part, Vec<u8>>) -> Self {
+        let mut request = Self::default();
+
+        for (part, content) in parts {
+            let text = String::from_utf8_lossy(&content);
+            match part {
+                Part::Method => request.method = text.parse().unwrap_or(Method::POST),
+                Part::Host => request.authority = text.into_owned(),
+                Part::Path => request.target = text.into_owned(),
+                Part::Query => request.target += &format!("?{text}"),
+                Part::Body => {
+                    let lines: Vec<_> = content.split(|&byte| byte == b'^').collect();
+                    request.body = lines.join(b"\r\n".as_slice());
+                }
+                Part::Claims => {
+                    let token = format!("Bearer e30.{}.", URL_SAFE_NO_PAD.encode(&content));
+                    request.add_header("authorization", token.as_bytes());
+                }
+                Part::OtherHeaders => {
+                    for (name, value) in text.split('^').filter_map(|line| line.split_once(':')) {
+                        request.add_header(name, value.as_bytes());
+                    }
+                }
+                Part::Header(name) => {
+                    for value in content.split(|&byte| byte == b'^') {
+                        request.add_header(name, value);
+                    }
+                }
+            }
+        }
+        request
+    }
+
+    /// Adds a header, unless the server would refuse it.
+    fn add_header(&mut self, name: &str, value: &[u8]) {
+        if self.headers.len() < MAX_HEADERS
+            && let Ok(name) = name.parse::<HeaderName>()
+            && let Ok(value) = HeaderValue::from_bytes(value)
+        {
+            self.headers.append(name, value);
+        }
+    }
+
+    /// Takes the steps that the proxy takes before it claims a key.
+    fn handle(&self, table: &RouteTable) {
+        let head = RequestHead {
+            method: &self.method,
+            authority: &self.authority,
+            target: &self.target,
+            headers: &self.headers,
+        };
+
+        let mut routed = table.admit(&head, None);
+        if routed.body_limit.is_some() || routed.admission == Admission::NeedsBody {
+            routed = table.admit(&head, Some(&table.read_fields(&head, &self.body)));
+        }
+        let admission = table.check_method_override(&head, routed.admission);
+        let (Admission::Protect(key) | Admission::Shadow(Ok(key))) = admission else {
+            return;
+        };
+
+        let policy = &routed.route.policy;
+        let unverified = VerifiedIdentity::default();
+        if let Ok(caller) = Caller::identify(&policy.scope, head.headers, head.query(), &unverified)
+        {
+            black_box(RecordId::derive("fuzz", &caller, &key));
+            black_box(caller.tag_for(&key, &policy.scope, head.headers));
+        }
+        black_box(Fingerprint::compute(&policy.fingerprint, &head, &self.body));
+    }
+}
+
+static TABLES: LazyLock<[RouteTable; 6]> = LazyLock::new(|| {
+    let defaults = policy("header:idempotency-key", BodyFormat::Auto, &[]);
+
+    let mut required = defaults.clone();
+    required.key.required = true;
+    required.key.per_path = true;
+
+    let mut json = policy("json:/params/key", BodyFormat::Json, &["/params/time"]);
+    json.fingerprint.echo = Some(JsonPointer::parse("/id").expect("a pointer"));
+
+    let mut xml = policy("xml:/order/@key", BodyFormat::Xml, &["/order/time"]);
+    xml.mode = Mode::Shadow;
+    xml.scope.sources = vec![ScopeSource::Query("token".to_owned())];
+
+    let mut form = policy("form:key", BodyFormat::Form, &["time"]);
+    form.scope.sources = vec![ScopeSource::Cookie("session".to_owned())];
+
+    let mut hashed = policy("request-hash", BodyFormat::Auto, &[]);
+    hashed.scope.anonymous = Anonymous::Share;
+    hashed.scope.caller_headers.compares_cookies = true;
+
+    [defaults, required, json, xml, form, hashed].map(|policy| table(&policy))
+});
+
+fn policy(key: &str, body: BodyFormat, ignore: &[&str]) -> Policy {
+    let mut policy = samples::policy();
+    policy.key.sources = vec![key.parse().expect("a key source")];
+    policy.fingerprint.body = body;
+    policy.fingerprint.ignore = ignore.iter().map(ToString::to_string).collect();
+    policy
+}
+
+/// Returns a route for each way to match a request. All of them have `policy`.
+fn table(policy: &Policy) -> RouteTable {
+    let route = |index, name, path| Route {
+        index,
+        policy: policy.clone(),
+        ..route(name, path, &[])
+    };
+
+    let by_path = route(0, "path", "/orders/{id}");
+
+    let mut by_host = route(1, "host", "/pay/{*rest}");
+    by_host.matcher.host = Some(HostPattern::parse("*.example").expect("a host pattern"));
+    by_host.matcher.ignore_case = true;
+
+    let mut by_condition = route(2, "when", "/rpc");
+    by_condition.matcher.when = ["query:v=1", "json:/method=pay"]
+        .map(|text| text.parse().expect("a condition"))
+        .into();
+
+    RouteTable {
+        routes: [by_path, by_host, by_condition].map(Arc::new).into(),
+        defaults: Arc::new(route(3, RouteName::DEFAULTS, "/{*rest}")),
+        authority: "api.example".to_owned(),
+    }
+}
