@@ -155,9 +155,10 @@ pub(super) struct Upstream {
     /// `health_uri`. Keep it, plus the API's response time, below the clients' timeout.
     #[schemars(extend("default" = "8s"))]
     pub(super) try_duration: Located<BoundedDuration<0>>,
-    /// HTTP version of upstream requests: `auto`, `1.1` or `2`. `auto` negotiates the version over
-    /// TLS, and uses 1.1 without TLS. `2` works with or without TLS.
-    #[schemars(extend("default" = "auto"))]
+    /// HTTP version of upstream requests: `1.1`, `auto` or `2`. `auto` negotiates the version over
+    /// TLS, and uses 1.1 without TLS. `2` works with or without TLS. With HTTP/2, callers
+    /// [share connections](http.md#upstream-connections).
+    #[schemars(extend("default" = "1.1"))]
     pub(super) http: Located<HttpVersion>,
     /// TLS settings for an `https://` upstream.
     pub(super) tls: UpstreamTls,

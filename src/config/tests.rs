@@ -142,6 +142,7 @@ fn minimal_config_has_documented_defaults() {
     assert_eq!(upstream.connect_timeout, Duration::from_secs(2));
     assert_eq!(upstream.response_timeout, Duration::from_secs(60));
     assert_eq!(upstream.max_execution, Duration::from_secs(900));
+    assert_eq!(upstream.http, upstream::HttpVersion::Http1);
     assert_eq!(upstream.idle_reuse, Duration::ZERO);
     assert_eq!(upstream.max_connections, 256);
     assert_eq!(upstream.host, upstream::HostPolicy::Preserve);

@@ -7,6 +7,7 @@ use std::{io, path::Path, time::Duration};
 
 use futures_util::TryFutureExt;
 use rustix::net::sockopt;
+use rustls::AlertDescription;
 use tokio::{
     net::{TcpStream, UnixStream},
     time::sleep,
@@ -102,16 +103,28 @@ async fn start_tls(
         return Err(ConnectError::Tls(reason));
     };
 
-    let stream = client.connect(host, stream, alpn).await.map_err(|error| {
-        let explanation = tls::explain_error(&error, "upstream.tls");
-        ConnectError::Tls(explanation.unwrap_or_else(|| error.to_string()))
-    })?;
+    let handshake = client.connect(host, stream, alpn);
+    let stream = handshake
+        .await
+        .map_err(|error| ConnectError::Tls(explain_tls_error(&error)))?;
 
     let (_tcp, session) = stream.get_ref();
     Ok(Dialed {
         negotiated_http2: session.alpn_protocol() == Some(tls::ALPN_H2),
         socket: Box::new(stream),
     })
+}
+
+fn explain_tls_error(error: &io::Error) -> String {
+    let no_common_version = rustls::Error::AlertReceived(AlertDescription::NoApplicationProtocol);
+    if tls::find_tls_error(error) == Some(&no_common_version) {
+        return format!(
+            "the server does not support the offered HTTP version; set upstream.http = \"auto\" to \
+             offer both HTTP/2 and HTTP/1.1 ({error})"
+        );
+    }
+
+    tls::explain_error(error, "upstream.tls").unwrap_or_else(|| error.to_string())
 }
 
 async fn connect_unix(path: &Path) -> Result<UnixStream, ConnectError> {

@@ -90,6 +90,19 @@ impl ReverseProxy {
         })
     }
 
+    /// Runs the example of the deployment guide, in front of the oncegate instances at `ports`.
+    fn nginx_load_balancer(ca: &TestCa, ports: [u16; 2]) -> Self {
+        ca.issue("api", HOST);
+        Self::start(|dir, address| {
+            let site = read_repo_file("docs/examples/nginx-load-balancer.conf")
+                .replace("listen 443", &format!("listen {address}"))
+                .replace("oncegate1:8080", &format!("127.0.0.1:{}", ports[0]))
+                .replace("oncegate2:8080", &format!("127.0.0.1:{}", ports[1]))
+                .replace("/etc/nginx/api", ca.path("api").to_str().unwrap());
+            tools::nginx(dir, &site)
+        })
+    }
+
     /// Runs nginx with only `location` in its `server` block.
     pub(crate) fn nginx_location(location: &str) -> Self {
         Self::start(|dir, address| {
@@ -531,15 +544,7 @@ fn nginx_of_the_deployment_guide_replaces_forged_headers_and_skips_a_stopped_ins
         .start();
 
     let ca = TestCa::new();
-    ca.issue("api", HOST);
-    let nginx = ReverseProxy::start(|dir, address| {
-        let site = read_repo_file("docs/examples/nginx-load-balancer.conf")
-            .replace("listen 443", &format!("listen {address}"))
-            .replace("oncegate1:8080", &stopped.address.to_string())
-            .replace("oncegate2:8080", &format!("127.0.0.1:{}", proxy.port()))
-            .replace("/etc/nginx/api", ca.path("api").to_str().unwrap());
-        tools::nginx(dir, &site)
-    });
+    let nginx = ReverseProxy::nginx_load_balancer(&ca, [stopped.address.port(), proxy.port()]);
 
     let forwarded = [
         ("x-forwarded-for", Some("127.0.0.1")),
@@ -563,6 +568,71 @@ fn nginx_of_the_deployment_guide_replaces_forged_headers_and_skips_a_stopped_ins
     for (name, value) in forwarded {
         assert_eq!(received.header(name), value, "{name}");
     }
+}
+
+#[test]
+fn nginx_of_the_deployment_guide_keeps_both_instances_after_large_response_heads() {
+    let application = Upstream::start(Script::on_request(|exchange| {
+        if exchange.request.method == "GET" {
+            let location = format!("/login?next={}", exchange.request.target);
+            exchange.respond(302, &[("Location", &location)], b"");
+        } else {
+            exchange.pay();
+        }
+    }));
+    let instances = [(); 2].map(|()| Proxy::builder(&application).start());
+    let ca = TestCa::new();
+    let nginx = ReverseProxy::nginx_load_balancer(&ca, instances.each_ref().map(Proxy::port));
+    let (client, front) = (TlsClient::trusting(&ca), Address::Tcp(nginx.port.address));
+
+    let redirected = Req::get(&format!("/account?{}", "a".repeat(5000)));
+    for _ in &instances {
+        assert_eq!(client.send(&front, &redirected).status, 502);
+    }
+
+    for key in ["k1", "k2"] {
+        client.send(&front, &Req::pay(key)).assert_executed(201);
+    }
+    assert_eq!(application.executions_total(), 2);
+}
+
+/// Over HTTP/2, nginx would close the whole connection after either header.
+#[test]
+fn large_header_fails_no_other_payment_at_an_nginx_that_offers_http2() {
+    let (application, latch) = Upstream::with_latch();
+    let ca = TestCa::new();
+    ca.issue("api", "127.0.0.1");
+    let nginx = ReverseProxy::start(|dir, address| {
+        let (cert, key, url) = (ca.path("api.crt"), ca.path("api.key"), application.url());
+        let site = format!(
+            "server {{
+                 listen {address} ssl http2;
+                 ssl_certificate {cert:?}; ssl_certificate_key {key:?};
+                 location / {{ proxy_pass {url}; }}
+                 location /other {{ return 204; }}
+             }}"
+        );
+        tools::nginx(dir, &site)
+    });
+    let proxy = ProxyBuilder::new(&format!("https://{}", nginx.port.address))
+        .set("upstream.tls", &format!("ca = {:?}", ca.path("ca.crt")))
+        .start();
+    let running = ["k1", "k2", "k3"].map(|key| Req::pay(key).begin(proxy.address()));
+    latch.wait_for_waiters(running.len());
+
+    // Huffman coding makes the backslashes longer than nginx's limit of 8 KiB.
+    let headers = [("X-A", "\\".repeat(3500)), ("Cookie", "X".repeat(12_000))];
+    let statuses = headers.map(|(name, value)| {
+        let request = Req::post("/other").auth("stranger").key(name);
+        proxy.send(&request.header(name, &value)).status
+    });
+    latch.open();
+
+    for mut payment in running {
+        payment.response().assert_executed(201);
+    }
+    assert_eq!(statuses, [204, 400]);
+    assert_eq!(application.executions_total(), 3);
 }
 
 #[test]

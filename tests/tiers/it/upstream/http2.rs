@@ -692,8 +692,8 @@ fn http_1_upstream_receives_no_request_when_h2_is_required() {
         .assert_problem(502, "upstream-unreachable", "not-executed");
     assert_eq!(upstream.executions_total(), 0);
 
-    // By default, ALPN selects the protocol.
-    builder.start().send(&Req::pay("k1")).assert_executed(201);
+    let negotiating = builder.set("upstream", "http = \"auto\"").start();
+    negotiating.send(&Req::pay("k1")).assert_executed(201);
 }
 
 #[test]
@@ -866,8 +866,9 @@ fn grpc_is_proxied_over_tls() {
     let ca = TestCa::new();
     let (config, tls) = upstream_tls(&ca);
     let upstream = H2Upstream::start(Some(config), created);
-    let builder =
-        ProxyBuilder::new(&format!("https://{}", upstream.address())).set("upstream", &tls);
+    let builder = ProxyBuilder::new(&format!("https://{}", upstream.address()))
+        .set("upstream", &tls)
+        .set("upstream", "http = \"auto\"");
     ca.issue("server", HOST);
     let server_tls = format!(
         "tls = {{ cert = {:?}, key = {:?} }}",
@@ -946,6 +947,7 @@ fn duplicates_execute_once_over_h2_and_tls() {
     );
     let proxy = ProxyBuilder::new(&format!("https://{}", upstream.address()))
         .set("upstream", &tls)
+        .set("upstream", "http = \"auto\"")
         .set("server", &server_tls)
         .defaults("in_flight = \"wait\"")
         .start();

@@ -48,6 +48,7 @@ fn assert_unreachable(builder: &ProxyBuilder, upstream: &Upstream, message: &str
 fn upstream_certificate_must_be_trusted() {
     let (authority, upstream) = tls_upstream(false);
     let trusted = proxy_builder(&upstream, &ca_setting(&authority))
+        .set("upstream", "http = 'auto'")
         .reuse_connections()
         .start();
 
@@ -312,7 +313,9 @@ fn websocket_uses_http_1_even_if_upstream_prefers_h2() {
             exchange.echo();
         }),
     );
-    let proxy = proxy_builder(&upstream, &ca_setting(&authority)).start();
+    let proxy = proxy_builder(&upstream, &ca_setting(&authority))
+        .set("upstream", "http = 'auto'")
+        .start();
 
     let upgrade = Req::get("/chat")
         .header("Connection", "Upgrade")
@@ -322,6 +325,18 @@ fn websocket_uses_http_1_even_if_upstream_prefers_h2() {
 
     client.send(b"hello");
     assert_eq!(client.read_exactly(5), b"hello");
+}
+
+#[test]
+fn upstream_with_only_http2_gets_a_hint_about_the_setting() {
+    let authority = TestCa::new();
+    authority.issue("server", "127.0.0.1");
+    let config = authority.server_config("server", &["h2"], false);
+    let upstream = Upstream::start_tls(config, Script::pay());
+
+    let builder = proxy_builder(&upstream, &ca_setting(&authority));
+
+    assert_unreachable(&builder, &upstream, "set upstream.http");
 }
 
 #[test]

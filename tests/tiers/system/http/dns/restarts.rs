@@ -160,6 +160,7 @@ fn neighbour_with_the_same_certificate_gets_no_payment() {
     let proxy = site
         .network
         .proxy(&site.network.url("https"))
+        .set("upstream", "http = 'auto'")
         .set("upstream.tls", &format!("ca = {:?}", ca.path("ca.crt")))
         .start();
     fail_to_connect(&proxy);
