@@ -67,6 +67,7 @@ impl Settings {
 /// A preflight from an allowed origin that asks to send a key header.
 struct KeyPreflight {
     method: HeaderValue,
+    /// Each appears once, so that a client cannot make the answer too large for a proxy in front.
     key_headers: Vec<String>,
     other_headers: Vec<String>,
 }
@@ -78,14 +79,17 @@ impl KeyPreflight {
     fn take(settings: &Settings, headers: &mut HeaderMap) -> Option<Self> {
         let method = headers.get(ACCESS_CONTROL_REQUEST_METHOD)?.clone();
 
-        let mut key_headers = Vec::new();
+        let mut key_headers: Vec<String> = Vec::new();
         let mut other_headers = Vec::new();
         for member in list(headers, ACCESS_CONTROL_REQUEST_HEADERS) {
             let name = String::from_utf8_lossy(member).into_owned();
-            if settings.is_key_header(&name) {
-                key_headers.push(name);
-            } else {
+            if !settings.is_key_header(&name) {
                 other_headers.push(name);
+            } else if !key_headers
+                .iter()
+                .any(|key| key.eq_ignore_ascii_case(&name))
+            {
+                key_headers.push(name);
             }
         }
         if key_headers.is_empty() {

@@ -247,6 +247,13 @@ fn only_an_approved_preflight_allows_the_key_headers() {
             Some("idempotency-key"),
             "authorization",
         ),
+        (
+            "/pay",
+            SHOP,
+            "x-one,x-two,X-One,x-one",
+            None,
+            "authorization, x-one, x-two",
+        ),
         ("/refused", SHOP, "idempotency-key", None, "authorization"),
         ("/failed", SHOP, "idempotency-key", None, "authorization"),
         ("/office", SHOP, "idempotency-key", None, "authorization"),
