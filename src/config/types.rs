@@ -182,6 +182,20 @@ mod tests {
     }
 
     #[test]
+    fn methods_cannot_be_patterns() {
+        for text in [
+            "*", "ANY", "ALL", "any", "POST|PUT", "POST,PUT", "P.*", "!GET",
+        ] {
+            let hint = hint_for::<Method>(text);
+            assert!(hint.starts_with("list the methods"), "{text}: {hint}");
+        }
+
+        for text in ["M-SEARCH", "RPC_IN_DATA", "V2", "ALLOW"] {
+            assert_eq!(parse::<Method>(text).unwrap(), text);
+        }
+    }
+
+    #[test]
     fn parses_status_codes_ranges_and_classes() {
         for (text, pattern) in [
             ("404", StatusPattern::Exact(404)),

@@ -15,15 +15,25 @@ use crate::{
 
 impl FromText for Method {
     const EXPECTED: &'static str = "a method like \"POST\"";
-    const PATTERN: &'static str = "^[A-Z][A-Z0-9-]*$";
+    const PATTERN: &'static str = "^[A-Z0-9_-]+$";
 
     fn parse(text: &str) -> Result<Self, ParseError> {
-        let Ok(method) = Self::from_bytes(text.as_bytes()) else {
-            let hint = "use an HTTP method such as `POST`";
-            return Err(ParseError::new(format!("`{text}` is not a method")).hint(hint));
+        let not_a_method = || {
+            ParseError::new(format!("`{text}` is not a method"))
+                .hint("list the methods one by one, such as `POST` and `PATCH`")
         };
+        let method = Self::from_bytes(text.as_bytes()).map_err(|_| not_a_method())?;
 
+        // HTTP allows names such as `*`, `POST|PUT` and `ANY`. They look like patterns, but would
+        // match no real request, and so protect nothing.
         let uppercase = text.to_ascii_uppercase();
+        let is_word = text
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'));
+        if !is_word || matches!(uppercase.as_str(), "ANY" | "ALL") {
+            return Err(not_a_method());
+        }
+
         if uppercase != text {
             let hint = format!("did you mean `{uppercase}`?");
             return Err(ParseError::new(format!("method `{text}` must be uppercase")).hint(hint));
