@@ -1,6 +1,6 @@
 //! Asks the upstream who the caller is (`scope = ["forward-auth"]`), and caches the answer briefly.
 
-use std::{collections::HashMap, time::Duration};
+use std::{borrow::Cow, collections::HashMap, time::Duration};
 
 use bytes::Bytes;
 use http::{HeaderValue, Request, StatusCode, header, request::Parts, response};
@@ -325,10 +325,11 @@ fn logged_out_cause(
     let FieldSource::Json(pointer) = &settings.identity else {
         return None;
     };
+    let text = String::from_utf8_lossy(body);
     let message = Message {
         headers: &head.headers,
         query: "",
-        body,
+        body: text.as_bytes(),
     };
     let has_no_user = head.status.is_success() && pointer.is_blank_in(&message);
     has_no_user.then_some("got an empty or null response")
@@ -345,22 +346,46 @@ fn read_identity(
     }
 
     let source = &settings.identity;
+    let id = if let FieldSource::Json(_) = source
+        && let Cow::Owned(lossy) = String::from_utf8_lossy(body)
+    {
+        extract_ascii_id(source, head, &lossy)
+    } else {
+        extract_id(source, head, body)
+    };
+    Ok(UpstreamIdentity::new(&id.map_err(AuthError::failed)?))
+}
+
+fn extract_id(source: &FieldSource, head: &response::Parts, body: &[u8]) -> Result<String, String> {
     let message = Message {
         headers: &head.headers,
         query: "",
         body,
     };
     match source.extract(&message) {
-        Ok(Some(id)) if !id.trim().is_empty() => Ok(UpstreamIdentity::new(&id)),
-        Ok(_) => {
-            let cause = format!("{source} is missing, null or empty in the response");
-            Err(AuthError::failed(cause))
-        }
-        Err(error) => {
-            let cause = format!("cannot read {source} from the response: {error}");
-            Err(AuthError::failed(cause))
-        }
+        Ok(Some(id)) if !id.trim().is_empty() => Ok(id),
+        Ok(_) => Err(format!(
+            "{source} is missing, null or empty in the response"
+        )),
+        Err(error) => Err(format!("cannot read {source} from the response: {error}")),
     }
+}
+
+/// Reads the ID from JSON in another encoding than UTF-8, such as Tomcat's default, Latin-1.
+///
+/// In `lossy_body`, U+FFFD has replaced the invalid bytes. `José` and `Josè` are then the same, so
+/// only an ASCII ID still identifies one caller.
+fn extract_ascii_id(
+    source: &FieldSource,
+    head: &response::Parts,
+    lossy_body: &str,
+) -> Result<String, String> {
+    let cause = match extract_id(source, head, lossy_body.as_bytes()) {
+        Ok(id) if id.is_ascii() => return Ok(id),
+        Ok(_) => format!("{source} is not ASCII, and the response is not UTF-8"),
+        Err(cause) => cause,
+    };
+    Err(format!("{cause}; make the endpoint send JSON in UTF-8"))
 }
 
 type CacheKey = [u8; 32];

@@ -318,6 +318,87 @@ fn only_a_redirect_means_logged_out_unless_the_id_is_in_json() {
     }
 }
 
+/// Answers the lookup with `user`, and executes any other request.
+fn api_with_user(content_type: &'static str, user: &'static [u8]) -> Script {
+    Script::on_request(move |exchange| match exchange.request.target.as_str() {
+        "/me" => exchange.respond(200, &[("Content-Type", content_type)], user),
+        _ => exchange.pay(),
+    })
+}
+
+const JSON: &str = "application/json";
+const LATIN1_JSON: &str = "application/json;charset=ISO-8859-1";
+
+#[test]
+fn ascii_id_is_the_same_caller_in_latin1_and_in_utf8() {
+    let upstream = Upstream::payments();
+    let proxy = forward_auth_proxy(&upstream, JSON_ID).start();
+
+    for content_type in [LATIN1_JSON, JSON, "application/json;charset=UTF-8"] {
+        let pay_as = |user| {
+            upstream.set_script(api_with_user(content_type, user));
+            proxy.send(&Req::pay(content_type))
+        };
+
+        pay_as(b"{\"id\":7,\"name\":\"Jos\xE9\"}").assert_executed(201);
+        pay_as(r#"{"id":7,"name":"José"}"#.as_bytes()).assert_replayed(201);
+        pay_as(b"{\"name\":\"Jos\xE9\",\"id\":\"8\"}").assert_executed(201);
+    }
+    assert_eq!(upstream.executions_total(), 3 * 2);
+}
+
+#[test]
+fn ids_that_differ_in_an_accent_are_never_one_caller() {
+    let upstream = Upstream::payments();
+    let proxy = forward_auth_proxy(&upstream, JSON_ID).start();
+    let pay_as = |content_type, user| {
+        upstream.set_script(api_with_user(content_type, user));
+        proxy.send(&Req::pay("k1"))
+    };
+
+    for user in [
+        r#"{"id":"José"}"#,
+        r#"{"id":"Josè"}"#,
+        r#"{"id":"Jos\ufffd"}"#,
+    ] {
+        pay_as(JSON, user.as_bytes()).assert_executed(201);
+    }
+    for user in [b"{\"id\":\"Jos\xE9\"}", b"{\"id\":\"Jos\xE8\"}"] {
+        pay_as(LATIN1_JSON, user).assert_problem(503, "identity-unavailable", "not-executed");
+    }
+
+    proxy.wait_log_text("send JSON in UTF-8");
+    assert_eq!(upstream.executions_total(), 3);
+}
+
+#[test]
+fn latin1_answer_without_one_id_is_refused_as_in_utf8() {
+    let upstream = Upstream::payments();
+    let proxy = forward_auth_proxy(&upstream, JSON_ID).start();
+
+    let answers: [(&[u8], _, _); 3] = [
+        (
+            b"{\"id\":null,\"name\":\"Invit\xE9\"}",
+            401,
+            "caller-unknown",
+        ),
+        (
+            b"{\"id\":7,\"a\":\"\xE9\",\"id\":8}",
+            503,
+            "identity-unavailable",
+        ),
+        (b"{\"id\":7,\"name\":\"Jos\xE9", 503, "identity-unavailable"),
+    ];
+    for (body, status, problem) in answers {
+        upstream.set_script(api_with_user(LATIN1_JSON, body));
+
+        let response = proxy.send(&Req::pay("k1"));
+
+        response.assert_problem(status, problem, "not-executed");
+    }
+    assert_eq!(upstream.executions_total(), 0);
+}
+
 #[test]
 fn slow_lookup_times_out() {
     let (upstream, _latch) = Upstream::with_latch();
