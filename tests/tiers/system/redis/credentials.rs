@@ -1,7 +1,9 @@
-//! Rotation of Redis and Sentinel credentials while a bystander makes payments.
+//! Failed logins, and the rotation of Redis and Sentinel credentials while a bystander makes
+//! payments.
 
 use crate::support::{
     bystander::Bystander,
+    client::{Client, Req},
     proxy::{Proxy, ProxyBuilder},
     redis::RedisServer,
     redis_topology::{RedisCluster, Sentinels},
@@ -211,4 +213,41 @@ fn cluster_password_rotates_one_node_at_a_time() {
         }
     }
     finish(&proxy, bystander, &upstream);
+}
+
+#[test]
+fn start_waits_for_a_redis_at_maxclients() {
+    let (redis, upstream) = (RedisServer::start(), Upstream::payments());
+    set_password(&redis, OLD);
+    let mut only_client = Client::connect(&redis.address());
+    only_client.send(b"CONFIG SET maxclients 1\r\n");
+    only_client.read_until(b"+OK\r\n");
+
+    let proxy = config(&redis.url(), &upstream).skip_ready_wait().start();
+    proxy.wait_log_text("raise maxclients in Redis");
+
+    only_client.send(b"CONFIG SET maxclients 100\r\n");
+    proxy.wait_ready();
+    proxy.send(&Req::pay("k1")).assert_executed(201);
+    assert_eq!(upstream.executions_total(), 1);
+    assert_eq!(proxy.log_count("WRONGPASS"), 0);
+}
+
+#[test]
+fn rejected_login_exits_without_printing_the_reply() {
+    let upstream = Upstream::payments();
+
+    for (arguments, user, cause) in [
+        (&["--rename-command", "AUTH", ""][..], "", "no AUTH command"),
+        (&[], "", "expects no password"),
+        (&[], "nobody", "rejected the login"),
+    ] {
+        let redis = RedisServer::start_with(arguments);
+        let url = with_login(&redis.url(), &format!("{user}:{OLD}"));
+
+        let (code, log) = Proxy::builder(&upstream).store(&url).start_expecting_exit();
+
+        assert_eq!(code, 69, "{log}");
+        assert!(log.contains(cause) && !log.contains(OLD), "{log}");
+    }
 }

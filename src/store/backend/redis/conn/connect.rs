@@ -18,7 +18,9 @@ use tokio::{
     time::timeout,
 };
 
-use super::errors::{TopologyKind, is_misconfiguration, not_redis, was_dropped};
+use super::errors::{
+    TopologyKind, is_misconfiguration, not_redis, was_dropped, without_login_reply,
+};
 use crate::{
     host_port::dns_note,
     runtime::descriptors,
@@ -186,7 +188,8 @@ async fn open_as(
         .set_response_timeout(None)
         .set_pipeline_buffer_size(PIPELINE_BUFFER_SIZE);
 
-    let setup = MultiplexedConnection::new_with_config(&info, stream, config);
+    let setup =
+        MultiplexedConnection::new_with_config(&info, stream, config).map_err(without_login_reply);
     let (connection, driver) = with_timeout(options.timeout, setup).await?;
     drivers.spawn(driver);
     Ok(connection)

@@ -165,7 +165,7 @@ pub(crate) fn to_store_error(error: RedisError) -> StoreError {
 /// Converts a refusal into a [`Refusal`] with the message `CODE: remedy (detail)`. Returns `None`
 /// for any other error.
 pub(in crate::store) fn to_refusal(error: &RedisError) -> Option<Refusal> {
-    let code = error_code(error)?;
+    let code = error.code()?;
     let detail = error.detail().unwrap_or_default();
 
     let remedy = if code == "ERR" {
@@ -186,14 +186,28 @@ pub(in crate::store) fn to_refusal(error: &RedisError) -> Option<Refusal> {
     })
 }
 
-/// Returns the server's error code, but `WRONGPASS` for every failed login. A server that has no
-/// password refuses one with a plain `ERR`.
-fn error_code(error: &RedisError) -> Option<&str> {
-    if error.kind() == ErrorKind::AuthenticationFailed {
-        Some("WRONGPASS")
-    } else {
-        error.code()
+/// Replaces the server's reply to a failed login with a fixed text, because the reply can repeat
+/// the password. Returns any other error unchanged.
+///
+/// The code becomes `WRONGPASS`, unless the server is busy, full or in protected mode.
+pub(super) fn without_login_reply(error: RedisError) -> RedisError {
+    if error.kind() != ErrorKind::AuthenticationFailed {
+        return error;
     }
+
+    let reply = error.detail().unwrap_or_default();
+    let (code, detail) = match error.code() {
+        Some(code @ ("DENIED" | "LOADING" | "BUSY")) => (code, None),
+        Some("ERR") if reply.starts_with(TOO_MANY_CLIENTS) => ("ERR", Some(TOO_MANY_CLIENTS)),
+        Some("ERR") if reply.starts_with("unknown command") => {
+            ("WRONGPASS", Some("the server has no AUTH command"))
+        }
+        Some("ERR") if reply.contains("without any password configured") => {
+            ("WRONGPASS", Some("the server expects no password"))
+        }
+        Some(_) | None => ("WRONGPASS", None),
+    };
+    redis::make_extension_error(code.to_owned(), detail.map(str::to_owned))
 }
 
 fn refusal_kind(code: &str) -> RefusalKind {
@@ -265,7 +279,7 @@ pub(crate) fn timed_out() -> StoreError {
 /// configuration. Examples are a wrong password, and a `store.url` that names a replica
 /// (`READONLY`) or names a cluster node as a single server (`MOVED`).
 pub(crate) fn is_misconfiguration(error: &RedisError) -> bool {
-    match error_code(error) {
+    match error.code() {
         Some("NOAUTH" | "WRONGPASS" | "NOPERM" | "DENIED" | "NOPROTO" | "READONLY" | "MOVED") => {
             true
         }
@@ -389,9 +403,7 @@ mod tests {
 
     #[test]
     fn missing_detail_is_omitted() {
-        let error = RedisError::from((ErrorKind::AuthenticationFailed, "authentication failed"));
-
-        let message = to_refusal(&error).unwrap().message;
+        let message = refusal("-WRONGPASS");
 
         assert!(message.starts_with("WRONGPASS: "), "{message}");
         assert!(!message.ends_with("()"), "{message}");
