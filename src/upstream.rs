@@ -15,6 +15,7 @@
 //! protected request overrides (`health_check`). Nothing at all is sent while it is *in doubt*
 //! whether the address is still the API's (`dns`).
 
+mod attempt;
 mod balancer;
 mod body;
 pub(crate) mod coding;

@@ -12,12 +12,7 @@ use std::{collections::HashMap, net::SocketAddr, time::Duration};
 
 use tokio::{sync::watch, time::Instant};
 
-use crate::upstream::{ConnectError, Settings};
-
-/// An attempt to connect has failed if it is given up after this long, or after a quarter of
-/// `connect_timeout`. A shorter one had no chance, because its request had little time left or was
-/// cancelled.
-const MIN_ATTEMPT_TIME: Duration = Duration::from_millis(200);
+use crate::upstream::{ConnectError, Settings, attempt::Attempt};
 
 /// How long a failure is remembered if DNS no longer lists its address. A server that answers with
 /// subsets soon lists it again.
@@ -83,13 +78,9 @@ impl HostName {
         connecting: impl Future<Output = Result<T, ConnectError>>,
     ) -> Result<T, ConnectError> {
         let started = Instant::now();
-        let attempt = Attempt {
-            name: self,
-            address,
-            failed_from: Some(started + MIN_ATTEMPT_TIME.min(connect_timeout / 4)),
-        };
+        let attempt = Attempt::begin(connect_timeout, || self.record_failure(address));
         let result = connecting.await;
-        attempt.end(result.as_ref().err());
+        attempt.end(result.as_ref().is_err_and(|error| !error.is_local()));
         let connection = result?;
 
         let mut wanted = None;
@@ -111,6 +102,16 @@ impl HostName {
             Ok(_) => Err(ConnectError::Unlisted),
             Err(reason) => Err(ConnectError::Resolve(reason.clone())),
         }
+    }
+
+    fn record_failure(&self, address: SocketAddr) {
+        let doubt = Doubt {
+            failed_at: Instant::now(),
+            first_resolution: None,
+        };
+        self.state.send_modify(|state| {
+            state.doubts.insert(address, doubt);
+        });
     }
 
     pub(super) fn begin_resolution(&self) -> Resolution {
@@ -193,39 +194,6 @@ impl State {
     }
 }
 
-/// An attempt to connect. It records its failure when it is dropped, because a stopped container
-/// does not answer, and any of the callers' timeouts can end the wait.
-struct Attempt<'a> {
-    name: &'a HostName,
-    address: SocketAddr,
-    /// From when on the attempt counts as failed.
-    failed_from: Option<Instant>,
-}
-
-impl Attempt<'_> {
-    fn end(mut self, error: Option<&ConnectError>) {
-        let has_failed = error.is_some_and(|error| !error.is_local());
-        self.failed_from = has_failed.then(Instant::now);
-    }
-}
-
-impl Drop for Attempt<'_> {
-    fn drop(&mut self) {
-        let now = Instant::now();
-        if self.failed_from.is_none_or(|time| now < time) {
-            return;
-        }
-
-        let doubt = Doubt {
-            failed_at: now,
-            first_resolution: None,
-        };
-        self.name.state.send_modify(|state| {
-            state.doubts.insert(self.address, doubt);
-        });
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::{
@@ -239,6 +207,7 @@ mod tests {
     use tokio::time::{sleep, timeout};
 
     use super::*;
+    use crate::upstream::attempt::MIN_ATTEMPT_TIME;
 
     const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 80);
     const TIMEOUT: Duration = Duration::from_secs(2);
