@@ -79,7 +79,8 @@ async fn connect_tcp(endpoint: &Endpoint) -> Result<TcpStream, ConnectError> {
         return Err(ConnectError::Resolve(reason));
     };
 
-    let connecting = local_ports::connect(address).map_err(ConnectError::from_io);
+    let connecting =
+        local_ports::connect(address, endpoint.connect_timeout).map_err(ConnectError::from_io);
     let stream = match &endpoint.name {
         Some(name) => {
             name.connect(address, endpoint.connect_timeout, connecting)

@@ -10,6 +10,10 @@
 //! therefore remembers the ports of recent connections, and asks for them in turn once there are
 //! many.
 //!
+//! A port is not asked for again once a connect from it has failed. A NAT, such as a Kubernetes
+//! Service, remembers the backend of an unanswered connect, and would send each later one from that
+//! port to the same dead backend.
+//!
 //! There are two other ways to avoid `TIME_WAIT`: closing with a TCP reset, and sending
 //! `Connection: close` so that the upstream closes first. Both can lose the body of a request that
 //! the upstream answers before reading it. A reset discards data in transit, and with `Connection:
@@ -26,6 +30,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::net::{TcpSocket, TcpStream};
 
+use super::attempt::Attempt;
 use crate::sys;
 
 /// How long Linux keeps a connection in `TIME_WAIT`.
@@ -39,11 +44,14 @@ const MAX_RECENT_PORTS: usize = 4096;
 /// All upstreams share the machine's ports, also across a reload.
 static RECENT_PORTS: Mutex<RecentPorts> = Mutex::new(RecentPorts::new());
 
-/// Opens a TCP connection to `address`.
+/// Opens a TCP connection to `address`. The caller applies `connect_timeout`.
 ///
 /// # Errors
 /// Fails if no socket can be created, or the address refuses the connection or is unreachable.
-pub(super) async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
+pub(super) async fn connect(
+    address: SocketAddr,
+    connect_timeout: Duration,
+) -> io::Result<TcpStream> {
     // On loopback, Linux reuses the ports by default.
     if address.ip().is_loopback() || !sys::CAN_REUSE_LOCAL_PORTS {
         return TcpStream::connect(address).await;
@@ -51,7 +59,9 @@ pub(super) async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
 
     let recent_port = RECENT_PORTS.lock().next(Instant::now());
     if let Some(port) = recent_port {
-        match connect_from(port, address).await {
+        // A lack of descriptors says nothing about the port, so the socket is created first.
+        let connecting = connect_from(new_socket(address)?, port, address);
+        match forget_on_failure(&RECENT_PORTS, port, connect_timeout, connecting).await {
             Err(error) if is_port_refused(&error) => {}
             result => return result,
         }
@@ -65,13 +75,25 @@ pub(super) async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-async fn connect_from(port: u16, address: SocketAddr) -> io::Result<TcpStream> {
+/// Runs `connecting`, and makes `ports` forget its `port` if the attempt fails.
+async fn forget_on_failure<T>(
+    ports: &Mutex<RecentPorts>,
+    port: u16,
+    connect_timeout: Duration,
+    connecting: impl Future<Output = io::Result<T>>,
+) -> io::Result<T> {
+    let attempt = Attempt::begin(connect_timeout, || ports.lock().forget(port));
+    let result = connecting.await;
+    attempt.end(result.as_ref().is_err_and(|error| !is_port_refused(error)));
+    result
+}
+
+async fn connect_from(socket: TcpSocket, port: u16, address: SocketAddr) -> io::Result<TcpStream> {
     let local_address = match address {
         SocketAddr::V4(_) => SocketAddr::from((Ipv4Addr::UNSPECIFIED, port)),
         SocketAddr::V6(_) => SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)),
     };
 
-    let socket = new_socket(address)?;
     socket.bind(local_address)?;
     socket.connect(address).await
 }
@@ -100,7 +122,9 @@ fn is_port_refused(error: &io::Error) -> bool {
 struct RecentPorts(VecDeque<RecentPort>);
 
 struct RecentPort {
-    port: u16,
+    /// `None` after a failed connect. The empty entry still counts, because every concurrent
+    /// connect takes a new port while the list is short. Clients could then use up all ports.
+    port: Option<u16>,
     used_at: Instant,
 }
 
@@ -109,8 +133,8 @@ impl RecentPorts {
         Self(VecDeque::new())
     }
 
-    /// Returns the port whose turn it is, or `None` if so few are in use that the kernel can
-    /// choose.
+    /// Returns the port whose turn it is, or `None` to let the kernel choose. That happens while
+    /// few ports are in use, and on the turn of an empty entry.
     fn next(&mut self, now: Instant) -> Option<u16> {
         while let Some(oldest) = self.0.front()
             && now.saturating_duration_since(oldest.used_at) >= TIME_WAIT
@@ -125,22 +149,38 @@ impl RecentPorts {
         // such port were replaced with a new one, ever more ports would be bound explicitly, and
         // the kernel would have ever fewer to choose from.
         let port = self.0.pop_front()?.port;
-        self.record(port, now);
-        Some(port)
+        self.0.push_back(RecentPort { port, used_at: now });
+        port
     }
 
+    /// Adds a port that the kernel has chosen, if the list is short or has an empty entry.
     fn record(&mut self, port: u16, now: Instant) {
+        let port = Some(port);
         if self.0.len() < MAX_RECENT_PORTS {
             self.0.push_back(RecentPort { port, used_at: now });
+        } else if let Some(empty) = self.0.iter_mut().rfind(|entry| entry.port.is_none()) {
+            empty.port = port;
+        }
+    }
+
+    fn forget(&mut self, port: u16) {
+        for entry in &mut self.0 {
+            if entry.port == Some(port) {
+                entry.port = None;
+            }
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use tokio::net::TcpListener;
+    use tokio::{
+        net::TcpListener,
+        time::{sleep, timeout},
+    };
 
     use super::*;
+    use crate::upstream::attempt::MIN_ATTEMPT_TIME;
 
     const LAST_PORT: u16 = MAX_RECENT_PORTS as u16;
 
@@ -176,6 +216,53 @@ mod tests {
         assert_eq!(ports.0.len(), 1);
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn failed_and_abandoned_connects_do_not_shorten_the_list() {
+        use io::ErrorKind::{AddrInUse, HostUnreachable};
+        const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+        for (result, patience, next_turn) in [
+            (Ok(()), CONNECT_TIMEOUT, Some(1)),
+            (Err(AddrInUse), CONNECT_TIMEOUT, Some(1)),
+            (Err(HostUnreachable), CONNECT_TIMEOUT, None),
+            (Ok(()), MIN_ATTEMPT_TIME / 2, Some(1)),
+            (Ok(()), MIN_ATTEMPT_TIME, None),
+        ] {
+            let now = Instant::now();
+            let ports = Mutex::new(full_list(now));
+            let port = ports.lock().next(now).unwrap();
+
+            let connecting = async {
+                sleep(CONNECT_TIMEOUT / 2).await;
+                result.map_err(io::Error::from)
+            };
+            let attempt = forget_on_failure(&ports, port, CONNECT_TIMEOUT, connecting);
+            let _ = timeout(patience, attempt).await;
+
+            let mut ports = ports.into_inner();
+            for other in 2..=LAST_PORT {
+                assert_eq!(ports.next(now), Some(other));
+            }
+            assert_eq!(ports.next(now), next_turn, "{result:?} {patience:?}");
+            assert_eq!(ports.next(now), Some(2));
+        }
+    }
+
+    #[test]
+    fn forgotten_port_is_replaced_with_exactly_one_other() {
+        let now = Instant::now();
+        let mut ports = full_list(now);
+        ports.forget(1);
+
+        assert_eq!(ports.next(now), None);
+        ports.record(LAST_PORT + 1, now);
+        ports.record(LAST_PORT + 2, now);
+
+        for port in (2..=LAST_PORT + 1).chain([2]) {
+            assert_eq!(ports.next(now), Some(port));
+        }
+    }
+
     #[tokio::test]
     async fn port_of_an_open_connection_or_of_a_listener_is_refused() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -183,7 +270,8 @@ mod tests {
         let open = new_socket(address).unwrap().connect(address).await.unwrap();
 
         for port in [open.local_addr().unwrap().port(), address.port()] {
-            let error = connect_from(port, address).await.unwrap_err();
+            let socket = new_socket(address).unwrap();
+            let error = connect_from(socket, port, address).await.unwrap_err();
             assert!(is_port_refused(&error), "{error}");
         }
     }
