@@ -8,10 +8,10 @@
 //! | Bytes of the line | Meaning |
 //! |---|---|
 //! | The first | The entry of [`PARTS`], counted from `A` |
-//! | The second | The fragment is repeated 2ⁿ times, where n is this byte's low four bits |
+//! | The second | The entry of [`COUNTS`], counted from `0` |
 //! | The rest | The fragment, in which `~` stands for the number of the repetition |
 //!
-//! For example, `C2/a~` appends `/a0/a1/a2/a3` to the path.
+//! For example, `C1/a~` appends `/a0/a1/a2/a3` to the path.
 #![no_main]
 
 use std::{
@@ -22,7 +22,7 @@ use std::{
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
-use libfuzzer_sys::fuzz_target;
+use libfuzzer_sys::{fuzz_mutator, fuzz_target, fuzzer_mutate};
 use oncegate_core::{
     idempotency::{
         Admission, Caller, Fingerprint, Policy, RecordId, RequestHead, RouteName,
@@ -38,6 +38,11 @@ const MAX_HEAD_BYTES: usize = 64 * 1024;
 const MAX_HEADERS: usize = 100;
 const MAX_BODY_BYTES: usize = 128 * 1024;
 
+/// How often a fragment is repeated. Quadratic work often needs two long parts, so one line gets
+/// less than half of the head.
+const COUNTS: [usize; 4] = [1, 4, 200, usize::MAX];
+const MAX_LINE_BYTES: usize = 30 * 1024;
+
 fuzz_target!(|input: &[u8]| {
     let Some((&choice, lines)) = input.split_first() else {
         return;
@@ -46,6 +51,44 @@ fuzz_target!(|input: &[u8]| {
     let table = &TABLES[usize::from(choice) % TABLES.len()];
     Request::new(expand(lines)).handle(table);
 });
+
+// A longer part reaches no new code, so libFuzzer's own mutations rarely produce two of them. Every
+// second mutation therefore replaces the input's long lines with two random ones.
+fuzz_mutator!(
+    |buffer: &mut [u8], size: usize, max_size: usize, seed: u32| {
+        let mut random = fastrand::Rng::with_seed(seed.into());
+        if random.bool() {
+            return fuzzer_mutate(buffer, size, max_size);
+        }
+
+        let long_lines = [long_line(&mut random), long_line(&mut random)];
+        let lines: Vec<&[u8]> = buffer[..size]
+            .split(|&byte| byte == b'\n')
+            .filter(|line| line.get(1).is_none_or(|&digit| count(digit) < usize::MAX))
+            .chain(long_lines.iter().map(String::as_bytes))
+            .collect();
+
+        let mut input = lines.join(&b'\n');
+        input.truncate(max_size);
+        buffer[..input.len()].copy_from_slice(&input);
+        input.len()
+    }
+);
+
+/// Returns a line that fills a random part with a list.
+fn long_line(random: &mut fastrand::Rng) -> String {
+    const ITEMS: [&str; 8] = ["", "a", "a~", "a~=1", "%2F", "..", "\"a~\":[", "<a>"];
+    const SEPARATORS: [&str; 8] = ["", " ", ",", ";", "&", "/", ".", "^"];
+
+    let part = random.uppercase();
+    let item = ITEMS[random.usize(..ITEMS.len())];
+    let separator = SEPARATORS[random.usize(..SEPARATORS.len())];
+    format!("{part}3{item}{separator}")
+}
+
+fn count(digit: u8) -> usize {
+    COUNTS[usize::from(digit.wrapping_sub(b'0')) % COUNTS.len()]
+}
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Part {
@@ -98,7 +141,7 @@ fn expand(lines: &[u8]) -> BTreeMap<Part, Vec<u8>> {
     let (mut head_room, mut body_room) = (MAX_HEAD_BYTES, MAX_BODY_BYTES);
 
     for line in lines.split(|&byte| byte == b'\n') {
-        let [letter, exponent, fragment @ ..] = line else {
+        let [letter, digit, fragment @ ..] = line else {
             continue;
         };
         let part = PARTS[usize::from(letter.wrapping_sub(b'A')) % PARTS.len()];
@@ -108,7 +151,7 @@ fn expand(lines: &[u8]) -> BTreeMap<Part, Vec<u8>> {
             &mut head_room
         };
 
-        let mut repeated = repeat(fragment, 1 << (exponent % 16), *room);
+        let mut repeated = repeat(fragment, count(*digit), MAX_LINE_BYTES.min(*room));
         *room -= repeated.len();
         parts.entry(part).or_default().append(&mut repeated);
     }
