@@ -223,7 +223,11 @@ fn start_waits_for_a_redis_at_maxclients() {
     only_client.send(b"CONFIG SET maxclients 1\r\n");
     only_client.read_until(b"+OK\r\n");
 
-    let proxy = config(&redis.url(), &upstream).skip_ready_wait().start();
+    let url = with_login(&redis.url(), &format!("proxy:{OLD}"));
+    let proxy = Proxy::builder(&upstream)
+        .store(&url)
+        .skip_ready_wait()
+        .start();
     proxy.wait_log_text("raise maxclients in Redis");
 
     only_client.send(b"CONFIG SET maxclients 100\r\n");

@@ -111,7 +111,7 @@ pub(crate) const NOT_REDIS: &str = "the server is not Redis or Valkey, and is no
 
 const SCRIPT_PERMISSION: &str = "the Redis user in store.url lacks a permission";
 
-const TOO_MANY_CLIENTS: &str = "max number of clients";
+pub(crate) const TOO_MANY_CLIENTS: &str = "max number of clients";
 
 /// The `ERR` replies that prove that a command was not applied, as `(start of the text, remedy)`.
 ///
@@ -198,13 +198,17 @@ pub(super) fn without_login_reply(error: RedisError) -> RedisError {
     let reply = error.detail().unwrap_or_default();
     let (code, detail) = match error.code() {
         Some(code @ ("DENIED" | "LOADING" | "BUSY")) => (code, None),
-        Some("ERR") if reply.starts_with(TOO_MANY_CLIENTS) => ("ERR", Some(TOO_MANY_CLIENTS)),
-        Some("ERR") if reply.starts_with("unknown command") => {
-            ("WRONGPASS", Some("the server has no AUTH command"))
+        Some("ERR") if reply.starts_with(TOO_MANY_CLIENTS) => {
+            ("ERR", Some("max number of clients reached"))
         }
-        Some("ERR") if reply.contains("without any password configured") => {
-            ("WRONGPASS", Some("the server expects no password"))
-        }
+        Some("ERR") if reply.starts_with("unknown command") => (
+            "WRONGPASS",
+            Some("the server has no AUTH command, so remove the password"),
+        ),
+        Some("ERR") if reply.contains("without any password configured") => (
+            "WRONGPASS",
+            Some("the server expects no password, so remove it"),
+        ),
         Some(_) | None => ("WRONGPASS", None),
     };
     redis::make_extension_error(code.to_owned(), detail.map(str::to_owned))

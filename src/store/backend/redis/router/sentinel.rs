@@ -248,6 +248,10 @@ fn classify_error(error: &RedisError) -> NodeError {
         Some("ERR") if error_text.contains("No such master") => {
             return NodeError::Unreachable("the Sentinel does not monitor this primary".to_owned());
         }
+        Some("ERR") if error_text.starts_with(errors::TOO_MANY_CLIENTS) => {
+            let text = "the Sentinel has too many clients: raise maxclients in its configuration";
+            return NodeError::Unreachable(text.to_owned());
+        }
         Some(_) | None if errors::is_misconfiguration(error) => {
             let text = "the credentials in store.sentinel_auth were rejected";
             return NodeError::Unusable(Refusal::new(RefusalCause::Login, text));
@@ -383,5 +387,13 @@ mod tests {
             Err(NodeError::Unreachable(text)) => assert!(text.contains("gone"), "{text}"),
             other => panic!("{other:?}"),
         }
+    }
+
+    #[test]
+    fn full_sentinel_is_tried_again_and_names_maxclients() {
+        let failure = classify_error(&error("-ERR max number of clients reached"));
+
+        assert!(!failure.is_unusable());
+        assert!(failure.to_string().contains("maxclients"), "{failure}");
     }
 }
