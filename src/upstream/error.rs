@@ -67,7 +67,7 @@ pub enum ConnectError {
     #[error("TLS handshake with the upstream failed: {0}")]
     Tls(String),
     /// HTTP/2 was required, but the upstream does not support it.
-    #[error("the upstream does not support HTTP/2; set upstream.http = \"auto\" to allow HTTP/1.1")]
+    #[error("the upstream does not support HTTP/2; set upstream.http = \"1.1\"")]
     NotHttp2,
 }
 
