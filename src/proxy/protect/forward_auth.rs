@@ -382,10 +382,12 @@ fn extract_ascii_id(
 ) -> Result<String, String> {
     let cause = match extract_id(source, head, lossy_body.as_bytes()) {
         Ok(id) if id.is_ascii() => return Ok(id),
-        Ok(_) => format!("{source} is not ASCII, and the response is not UTF-8"),
+        Ok(_) => format!("{source} is not ASCII"),
         Err(cause) => cause,
     };
-    Err(format!("{cause}; make the endpoint send JSON in UTF-8"))
+    Err(format!(
+        "{cause}. The response is not valid UTF-8: make the endpoint send JSON in UTF-8"
+    ))
 }
 
 type CacheKey = [u8; 32];
