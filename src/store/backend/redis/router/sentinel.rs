@@ -174,16 +174,19 @@ pub(crate) fn select_primary(
 }
 
 fn most_actionable_error(failures: &[FailedSentinel]) -> NodeError {
-    for FailedSentinel { sentinel, error } in failures {
-        if error.is_unusable() {
-            return error.clone().context(&format!("Sentinel at {sentinel}"));
-        }
-    }
-
-    let Some(FailedSentinel { sentinel, error }) = failures.first() else {
+    let chosen = failures.iter().min_by_key(|failure| match failure.error {
+        NodeError::Unusable(_) => 0,
+        NodeError::NotReady(_) => 1,
+        NodeError::Unreachable(_) => 2,
+    });
+    let Some(FailedSentinel { sentinel, error }) = chosen else {
         return NodeError::Unreachable("store.url lists no Sentinels".to_owned());
     };
-    let context = format!("no Sentinel is reachable; {sentinel}");
+
+    let context = match error {
+        NodeError::Unusable(_) | NodeError::NotReady(_) => format!("Sentinel at {sentinel}"),
+        NodeError::Unreachable(_) => format!("no Sentinel is reachable; {sentinel}"),
+    };
     error.clone().context(&context)
 }
 
@@ -228,7 +231,7 @@ pub(crate) fn detail<'a>(details: &'a [String], name: &str) -> Option<&'a str> {
 }
 
 /// Classifies a Sentinel error and adds a remedy. The result is `Unusable` if an operator must
-/// change the configuration, and `Unreachable` otherwise.
+/// change the configuration, `NotReady` at `maxclients`, and `Unreachable` otherwise.
 fn classify_error(error: &RedisError) -> NodeError {
     if let Some(text) = tls::explain_error(error, "store.tls") {
         return NodeError::Unusable(text.into());
@@ -250,7 +253,7 @@ fn classify_error(error: &RedisError) -> NodeError {
         }
         Some("ERR") if error_text.starts_with(errors::TOO_MANY_CLIENTS) => {
             let text = "the Sentinel has too many clients: raise maxclients in its configuration";
-            return NodeError::Unreachable(text.to_owned());
+            return NodeError::NotReady(Refusal::new(RefusalCause::TooManyConnections, text));
         }
         Some(_) | None if errors::is_misconfiguration(error) => {
             let text = "the credentials in store.sentinel_auth were rejected";
@@ -390,10 +393,10 @@ mod tests {
     }
 
     #[test]
-    fn full_sentinel_is_tried_again_and_names_maxclients() {
+    fn full_sentinel_is_not_ready_and_names_maxclients() {
         let failure = classify_error(&error("-ERR max number of clients reached"));
 
-        assert!(!failure.is_unusable());
+        assert!(matches!(failure, NodeError::NotReady(_)), "{failure:?}");
         assert!(failure.to_string().contains("maxclients"), "{failure}");
     }
 }
