@@ -120,8 +120,8 @@ fn explain_tls_error(error: &io::Error) -> String {
     let no_common_version = rustls::Error::AlertReceived(AlertDescription::NoApplicationProtocol);
     if tls::find_tls_error(error) == Some(&no_common_version) {
         return format!(
-            "the server does not support the offered HTTP version; set upstream.http to \"2\" if it \
-             has only HTTP/2, or else to \"1.1\" ({error})"
+            "the server does not support the offered HTTP version; set upstream.http to \"2\" if \
+             it has only HTTP/2, or else to \"1.1\" ({error})"
         );
     }
 

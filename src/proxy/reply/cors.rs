@@ -79,16 +79,17 @@ impl KeyPreflight {
     fn take(settings: &Settings, headers: &mut HeaderMap) -> Option<Self> {
         let method = headers.get(ACCESS_CONTROL_REQUEST_METHOD)?.clone();
 
-        let mut key_headers: Vec<String> = Vec::new();
+        let mut key_headers = Vec::new();
         let mut other_headers = Vec::new();
         for member in list(headers, ACCESS_CONTROL_REQUEST_HEADERS) {
             let name = String::from_utf8_lossy(member).into_owned();
             if !settings.is_key_header(&name) {
                 other_headers.push(name);
-            } else if !key_headers
-                .iter()
-                .any(|key| key.eq_ignore_ascii_case(&name))
-            {
+                continue;
+            }
+
+            let is_same = |known: &String| known.eq_ignore_ascii_case(&name);
+            if !key_headers.iter().any(is_same) {
                 key_headers.push(name);
             }
         }
