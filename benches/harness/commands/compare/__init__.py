@@ -11,12 +11,11 @@ from .chart import draw
 from .idle import idle
 from .machine import describe_machine
 from .middleware import middleware
-from .scenarios import large, latency, payment, persistence, small
+from .scenarios import large, latency, payment, small
 
 PARTS = {
     "payment": payment,
     "latency": latency,
-    "persistence": persistence,
     "middleware": middleware,
     "small": small,
     "idle": idle,

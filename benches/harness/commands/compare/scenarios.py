@@ -37,22 +37,12 @@ def payment(options):
 
 def latency(options):
     with Testbed(options.binary) as testbed:
-        cases = nginx_cases(testbed) | payment_cases(testbed)
-        return section("A usual payment, 1 connection", measure_latency(testbed, cases, options))
+        upstream = testbed.upstream
+        direct = {NO_PROXY: Case(Server(upstream.process, upstream.port, upstream))}
+        cases = direct | nginx_cases(testbed) | payment_cases(testbed) | persistence_cases(testbed)
+        results = alternate(cases, Load(options.seconds, PAYMENT, connections=1), options.rounds)
 
-
-def persistence(options):
-    with Testbed(options.binary) as testbed:
-        proxies = {
-            "no persistence": testbed.oncegate(Redis(testbed), WITHOUT_LOOKUP),
-            "no persistence" + LOOKUP: testbed.oncegate(Redis(testbed), WITH_LOOKUP),
-            "`appendfsync always`": testbed.oncegate(Redis(testbed, is_durable=True), WITHOUT_LOOKUP),
-            "`appendfsync always`" + LOOKUP: testbed.oncegate(Redis(testbed, is_durable=True), WITH_LOOKUP),
-        }
-        cases = oncegate_cases(Workload.FIRST, proxies)
-
-        title = "A usual payment, 1 connection, Redis with and without persistence"
-        return section(title, measure_latency(testbed, cases, options))
+    return section("A usual payment, 1 connection", latency_table(results))
 
 
 def small(options):
@@ -78,12 +68,6 @@ def large(options):
     return section(f"64 KiB responses without logs or encryption, {CONNECTIONS} connections", cost_table(results))
 
 
-def measure_latency(testbed, cases, options):
-    upstream = testbed.upstream
-    direct = {NO_PROXY: Case(Server(upstream.process, upstream.port, upstream))}
-    return latency_table(alternate(direct | cases, Load(options.seconds, PAYMENT, connections=1), options.rounds))
-
-
 def nginx_cases(testbed):
     return {
         "nginx": Case(start_nginx(testbed, has_log=True)),
@@ -102,6 +86,15 @@ def payment_cases(testbed):
         "Redis" + LOOKUP + REUSE: testbed.oncegate(Redis(testbed), WITH_LOOKUP | WITH_REUSE),
     }
     return oncegate_cases(Workload.FIRST, stores | variants) | oncegate_cases(Workload.REPLAY, stores)
+
+
+def persistence_cases(testbed):
+    name = "Redis, `appendfsync always`"
+    proxies = {
+        name: testbed.oncegate(Redis(testbed, is_durable=True), WITHOUT_LOOKUP),
+        name + LOOKUP: testbed.oncegate(Redis(testbed, is_durable=True), WITH_LOOKUP),
+    }
+    return oncegate_cases(Workload.FIRST, proxies)
 
 
 def plain_proxies(testbed):
