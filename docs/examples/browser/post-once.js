@@ -28,6 +28,10 @@ async function postOnce(url, token, operation, key) {
     const status = response?.headers.get("Idempotency-Status");
     if (!response || (!status && response.status >= 500) || ["in-progress", "unknown"].includes(status)) {
       mayHaveExecuted = true;
+    } else if (status === "released" && response.status !== 503) {
+      // The API may have refused after it charged, and each retry would then charge again.
+      if (mayHaveExecuted) break;
+      return response;
     } else {
       // A refusal, which can also come from a load balancer, says nothing about an earlier attempt.
       const refused = status ? ["not-executed", "released"].includes(status) : !response.ok;

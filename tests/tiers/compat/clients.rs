@@ -17,6 +17,7 @@ use serde_json::Value;
 use crate::{
     support::{
         http1::DEADLINE,
+        repo::read_repo_file,
         upstream::{Script, Upstream},
     },
     tools,
@@ -94,4 +95,12 @@ pub(crate) fn web_page() -> Upstream {
             b"<!doctype html><title>Shop</title>",
         );
     }))
+}
+
+pub(crate) fn post_once() -> String {
+    read_repo_file("docs/examples/browser/post-once.js")
+}
+
+pub(crate) fn curl_script() -> String {
+    read_repo_file("docs/examples/pay.sh")
 }

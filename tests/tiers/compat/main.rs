@@ -21,6 +21,7 @@ mod matrix;
 mod mcp;
 mod orders;
 mod postman;
+mod refusals;
 mod reverse_proxies;
 mod server;
 mod shop;

@@ -9,7 +9,7 @@ use std::{
 use serde_json::{Value, json};
 
 use crate::{
-    clients::{Client, web_page},
+    clients::{Client, curl_script, post_once, web_page},
     shop::Shop,
     support::{
         drill::Drill,
@@ -180,14 +180,6 @@ fn check_row(name: &str, client: &Client, settings: &[&str], recipe: &str) {
     );
 }
 
-fn post_once() -> String {
-    read_repo_file("docs/examples/browser/post-once.js")
-}
-
-fn curl_script() -> String {
-    read_repo_file("docs/examples/pay.sh")
-}
-
 #[test]
 fn stripe_node() {
     check_row("stripe-node", &Client::node("stripe-node"), &[], "");
@@ -279,7 +271,7 @@ fn chromium_with_a_new_key_for_each_retry_fails_a_drill() {
 }
 
 #[test]
-fn documented_function_keeps_retrying_until_a_probe_recovers() {
+fn second_call_of_the_documented_function_pays_after_a_probe() {
     // The first request is lost. The next reaches only a router, and the third is executed.
     let posts = AtomicUsize::new(0);
     let upstream = Upstream::start(Script::on_request(move |exchange| {
@@ -301,60 +293,14 @@ fn documented_function_keeps_retrying_until_a_probe_recovers() {
     let proxy = Proxy::builder(&upstream).defaults(probe).start();
 
     let url = format!("http://127.0.0.1:{}", proxy.port());
-    let call = json!({ "url": url, "token": "a", "amount": 1, "recipe": post_once() });
-    assert_eq!(
-        (
-            Client::node("Node.js").pay(&call).as_str(),
-            upstream.executions_total()
-        ),
-        ("pay_1", 1)
-    );
-}
-
-#[test]
-fn documented_function_retries_the_errors_of_a_load_balancer() {
-    let attempts = AtomicUsize::new(0);
-    let balancer = Upstream::start(Script::on_request(move |exchange| {
-        let status = [502, 503, 504, 201][attempts.fetch_add(1, Ordering::SeqCst)];
-        exchange.respond(status, &[], br#"{"id": "pay_1"}"#);
-    }));
-
-    let call = json!({ "url": balancer.url(), "token": "a", "amount": 1, "recipe": post_once() });
-    assert_eq!(Client::node("Node.js").pay(&call), "pay_1");
-}
-
-#[test]
-fn documented_function_returns_no_refusal_after_an_attempt_that_may_have_executed() {
-    const UNKNOWN: &str = "Error: outcome unknown";
+    let call = json!({ "url": url, "token": "a", "key": "k", "amount": 1, "recipe": post_once() });
     let client = Client::node("Node.js");
 
-    for (first, later, expected) in [
-        (None, (401, Some("not-executed")), UNKNOWN),
-        (Some((500, None)), (401, Some("released")), UNKNOWN),
-        (Some((409, Some("in-progress"))), (403, None), UNKNOWN),
-        (
-            Some((503, Some("not-executed"))),
-            (401, Some("released")),
-            "401 denied",
-        ),
-    ] {
-        let attempts = AtomicUsize::new(0);
-        let server = Upstream::start(Script::on_request(move |exchange| {
-            let answer = match attempts.fetch_add(1, Ordering::SeqCst) {
-                0 => first,
-                _ => Some(later),
-            };
-            let Some((status, mark)) = answer else {
-                return exchange.close();
-            };
+    assert_eq!(client.pay(&call), "Error: outcome unknown");
+    assert_eq!(upstream.executions_total(), 0);
 
-            let header = mark.map(|mark| ("Idempotency-Status", mark));
-            exchange.respond(status, header.as_slice(), br#"{"error":{"code":"denied"}}"#);
-        }));
-
-        let call = json!({ "url": server.url(), "amount": 1, "recipe": post_once() });
-        assert_eq!(client.pay(&call), expected, "{first:?}");
-    }
+    assert_eq!(client.pay(&call), "pay_1");
+    assert_eq!(upstream.executions_total(), 1);
 }
 
 #[test]
@@ -377,9 +323,9 @@ fn printed_clients_take_no_login_page_for_a_success() {
     let (_, pay) = tutorial.split_once("cat > pay <<'END'").unwrap();
     let (pay, _) = pay.split_once("END").unwrap();
     for script in [pay, &curl_script().replace("https://api.example.com", &url)] {
-        let without_retries = format!("curl() {{ command curl \"$@\" --retry 0; }}\n{script}");
+        let without_delays = format!("sleep() {{ :; }}\n{script}");
         let output = Command::new("sh")
-            .args(["-c", &without_retries, "pay", "alice", "key", "order"])
+            .args(["-c", &without_delays, "pay", "alice", "key", "order"])
             .envs([("ONCEGATE_DRILL_URL", &*url), ("no_proxy", "*")])
             .env("KEY", "key")
             .output()

@@ -31,7 +31,7 @@ async function documentedFetch({ url, token, key, amount, recipe }) {
   const postOnce = new Function("setTimeout", `return (${recipe})`)((resolve) => setTimeout(resolve, 100));
   try {
     const response = await postOnce(`${url}/payments`, token, { amount }, key);
-    const body = await response.json();
+    const body = await response.json().catch(() => ({ error: { code: "no JSON" } }));
     return response.ok ? body.id : `${response.status} ${body.error.code}`;
   } catch (error) {
     return `${error.name}: ${error.message.replace(/;.*/, "")}`;

@@ -10,7 +10,6 @@ import os
 import re
 import subprocess
 import sys
-import tempfile
 import time
 import uuid
 
@@ -86,16 +85,18 @@ def urllib3_client(call):
 
 
 def curl(call):
-    """Runs the documented script, with fewer retries."""
+    """Runs the documented script, with shorter delays between attempts."""
     script = """
-        curl() { command curl -q "$@" --silent --retry 2 --retry-delay 1 --output "$OUTPUT"; }
+        curl() { command curl -q "$@"; }
+        sleep() { command sleep 0.1; }
     """
     script += call["recipe"].replace("4200", str(call["amount"])).replace("https://api.example.com", call["url"])
-    with tempfile.NamedTemporaryFile() as output:
-        variables = {"TOKEN": call["token"], "KEY": call.get("key", str(uuid.uuid4())), "OUTPUT": output.name}
-        code = subprocess.run(["sh", "-c", script], env=os.environ | variables, check=False).returncode
-        body = json.load(output)
-    return body["id"] if code == 0 else f"exit {code} {body['error']['code']}"
+    variables = {"TOKEN": call["token"], "KEY": call.get("key", str(uuid.uuid4()))}
+    result = subprocess.run(["sh", "-c", script], env=os.environ | variables, capture_output=True, check=False)
+
+    body = json.loads(result.stdout) if result.stdout.startswith(b"{") else {"error": {"code": "no JSON"}}
+    summary = body["id"] if result.returncode == 0 else f"exit {result.returncode} {body['error']['code']}"
+    return f"{summary}, unknown" if b"outcome unknown" in result.stderr else summary
 
 
 CLIENTS = {
