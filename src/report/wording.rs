@@ -41,7 +41,7 @@ pub(crate) const ALL_OFF_REMEDY: &str =
 
 impl Finding<'_> {
     pub(super) fn report(&self, now: WallMillis) -> FindingReport {
-        let remedy = self.kind.remedy().filter(|_| !self.has_ended());
+        let remedy = (!self.has_ended()).then(|| self.kind.remedy());
 
         FindingReport {
             kind: self.name().to_owned(),
@@ -201,11 +201,13 @@ impl Kind<'_> {
         }
     }
 
-    fn remedy(&self) -> Option<&str> {
-        Some(match self {
+    fn remedy(&self) -> &str {
+        match self {
             Self::Fault(fault, _) => fault_remedy(*fault),
-            // A scanner can cause this, and the API is then right to refuse.
-            Self::ApiRefusing(_) => return None,
+            Self::ApiRefusing(_) => {
+                "find the cause in the API's log; if the API refuses after it has made a change, \
+                 each retry can repeat that change (docs/guarantee.md#errors-that-follow-a-change)"
+            }
             Self::DataLoss { .. } => {
                 "retries of earlier requests execute again, so check the API for duplicates"
             }
@@ -257,7 +259,7 @@ impl Kind<'_> {
                 ReleaseCause::Status(_) => "list that status in outcome.unknown or outcome.store",
                 ReleaseCause::Condition(_) => "move that condition to outcome.unknown_if",
             },
-        })
+        }
     }
 }
 

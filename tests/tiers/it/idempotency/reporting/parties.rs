@@ -188,7 +188,8 @@ fn refusal_of_every_request_is_a_warning_until_the_next_success() {
         pay(&proxy, 0..5, status);
         let findings = wait_for_findings(&proxy, &["warning api api-refusing"]);
         assert!(first_detail(&findings).contains(&format!("(5 with {status}")));
-        assert_eq!(findings[0]["remedy"], Value::Null);
+        let remedy = findings[0]["remedy"].as_str().unwrap();
+        assert!(remedy.contains("#errors-that-follow-a-change"), "{remedy}");
         proxy.expect_no_problem();
 
         upstream.set_script(answering(200, 201));
