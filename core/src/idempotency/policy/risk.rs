@@ -3,16 +3,9 @@
 
 use http::{Method, StatusCode};
 
-use super::{BodyFormat, Mode, OnStoreDown, OnUnknown, Policy};
-
-/// The errors that an API or a gateway can send after the operation has committed.
-const ERRORS_AFTER_COMMIT: [StatusCode; 5] = [
-    StatusCode::REQUEST_TIMEOUT,
-    StatusCode::INTERNAL_SERVER_ERROR,
-    StatusCode::BAD_GATEWAY,
-    StatusCode::SERVICE_UNAVAILABLE,
-    StatusCode::GATEWAY_TIMEOUT,
-];
+use super::{
+    BodyFormat, Mode, OnStoreDown, OnUnknown, Policy, upstream_status::statuses_after_commit,
+};
 
 /// A setting that allows a second execution, a false success, or a replay to another caller.
 /// `Display` explains the consequence to the operator.
@@ -121,10 +114,7 @@ impl Risk {
 /// Returns the lowest status that releases the key although the upstream may have committed the
 /// operation before sending it.
 pub(crate) fn first_unsafe_release(policy: &Policy) -> Option<StatusCode> {
-    let successes = (200..300).filter_map(|code| StatusCode::from_u16(code).ok());
-    successes
-        .chain(ERRORS_AFTER_COMMIT)
-        .find(|&status| policy.outcome.always_releases(status))
+    statuses_after_commit().find(|&status| policy.outcome.always_releases(status))
 }
 
 #[cfg(test)]
@@ -175,13 +165,21 @@ mod tests {
             ("504", 504),
             ("2xx", 200),
             ("299", 299),
+            ("3xx", 302),
+            ("303", 303),
+            ("505-599", 520),
+            ("522", 522),
+            ("524", 524),
+            ("530", 530),
+            ("6xx", 600),
+            ("999", 999),
         ] {
             let expected = Risk::ReleasedStatus(StatusCode::from_u16(code).unwrap());
             let actual = risks(|policy| policy.outcome = releasing(pattern));
             assert_eq!(actual, [expected], "{pattern}");
         }
 
-        for pattern in ["300", "400-407", "409-499", "501", "505"] {
+        for pattern in ["300-301", "304-407", "409-499", "501", "505-519", "521"] {
             let actual = risks(|policy| policy.outcome = releasing(pattern));
             assert_eq!(actual, [], "{pattern}");
         }

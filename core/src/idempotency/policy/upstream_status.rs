@@ -59,6 +59,18 @@ fn default_class(status: StatusCode) -> StatusClass {
     }
 }
 
+/// Returns the statuses that an API or a gateway commonly sends after the operation has committed,
+/// in ascending order. Besides the unknown ones, they report a success or a crash. The handler of a
+/// form reports its success with 302 or 303.
+pub(super) fn statuses_after_commit() -> impl Iterator<Item = StatusCode> {
+    (MIN_FINAL_STATUS..=MAX_STATUS)
+        .filter_map(|code| StatusCode::from_u16(code).ok())
+        .filter(|&status| {
+            matches!(status.as_u16(), 200..=299 | 302 | 303 | 500)
+                || default_class(status) == StatusClass::Unknown
+        })
+}
+
 /// A predefined classification, as in `outcome = "stripe"`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString, strum::VariantNames)]
 #[strum(serialize_all = "kebab-case")]

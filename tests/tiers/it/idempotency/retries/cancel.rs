@@ -434,11 +434,14 @@ fn changed_second_entry_of_the_scope_never_gives_cancelled() {
 fn route_that_releases_a_status_after_a_commit_refuses_cancellations() {
     for (status, uniqueness) in [
         (202, "caller"),
+        (302, "caller"),
+        (303, "caller"),
         (408, "caller"),
         (500, "global"),
         (502, "caller"),
         (503, "caller"),
         (504, "caller"),
+        (524, "caller"),
     ] {
         let upstream = Upstream::start(Script::on_request(move |exchange| {
             exchange.execute();
