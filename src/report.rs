@@ -22,7 +22,6 @@ use self::traffic::Traffic;
 pub(crate) use self::{
     checks::{Checks, FailedCheck},
     document::Report,
-    wording::{ALL_OFF, ALL_OFF_REMEDY},
 };
 use crate::{
     answer::Answer,

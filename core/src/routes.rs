@@ -165,6 +165,36 @@ pub enum Reachability<'t> {
     HiddenBy(Vec<&'t Route>),
 }
 
+/// Why `[defaults]` protects nothing, in a table whose other routes are all off. `oncegate check`
+/// warns about this, and the report lists it as a note.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("no route enforces or shadows, so nothing is protected")]
+pub enum AllOff {
+    /// Its mode is `off` too.
+    Mode,
+    /// Its `methods` list is empty.
+    NoMethods,
+    /// Other routes match all of its requests. This is the index of the first.
+    HiddenBy(usize),
+}
+
+impl AllOff {
+    /// Returns what to change to protect requests.
+    pub fn remedy(self) -> &'static str {
+        match self {
+            Self::Mode => "set `mode` to `enforce` or `shadow` in `[defaults]` or a `[[route]]`",
+            Self::NoMethods => {
+                "list the methods to protect in `[defaults]`, as in \
+                 `methods = [\"POST\", \"PATCH\"]`"
+            }
+            Self::HiddenBy(_) => {
+                "a route that is off matches every path, so give each request that must not run \
+                 twice its own `[[route]]`, without `mode = \"off\"`"
+            }
+        }
+    }
+}
+
 impl RouteTable {
     /// Returns the routes in file order, with `[defaults]` last.
     pub fn all(&self) -> impl Iterator<Item = &Route> {
@@ -179,9 +209,21 @@ impl RouteTable {
         self.all().filter(|route| route.is_enforcing())
     }
 
-    /// Returns whether no route enforces or shadows.
-    pub fn is_all_off(&self) -> bool {
-        self.all().all(|route| route.policy.mode == Mode::Off)
+    /// Returns why nothing is protected, or `None` if a route enforces or shadows.
+    pub fn all_off(&self) -> Option<AllOff> {
+        let is_off = |route: &Arc<Route>| route.policy.mode == Mode::Off;
+        if !self.routes.iter().all(is_off) {
+            return None;
+        }
+        if is_off(&self.defaults) {
+            return Some(AllOff::Mode);
+        }
+
+        match self.reachability(&self.defaults) {
+            Reachability::Reachable => None,
+            Reachability::NoMethods => Some(AllOff::NoMethods),
+            Reachability::HiddenBy(covering) => Some(AllOff::HiddenBy(covering.first()?.index)),
+        }
     }
 
     /// Returns whether `route` can be selected.

@@ -7,7 +7,7 @@ use oncegate_core::{
         WallMillis,
         policy::{Mode, response_conditions::ReleaseCause, risk::Risk},
     },
-    routes::Route,
+    routes::{AllOff, Route},
 };
 
 use super::{
@@ -64,7 +64,7 @@ pub(super) enum Kind<'a> {
     LongUnresolved(UnknownCount),
     HealthCheck(CheckResult),
     StoreNotDurable(String),
-    AllOff,
+    AllOff(AllOff),
     UnparsableRequests(u64),
 
     Risk(Risk),
@@ -113,7 +113,7 @@ impl Kind<'_> {
             | Self::ProbeMissed
             | Self::ProbeControl
             | Self::ReleasedButExecuted(_) => Some(Error),
-            Self::HealthCheck(_) | Self::StoreNotDurable(_) | Self::AllOff | Self::Risk(_) => {
+            Self::HealthCheck(_) | Self::StoreNotDurable(_) | Self::AllOff(_) | Self::Risk(_) => {
                 Some(Note)
             }
         }
@@ -186,7 +186,7 @@ impl Instance<'_> {
         if proxy.metrics.has_last_reload_failed() {
             kinds.push(Kind::ReloadFailed);
         }
-        kinds.extend(config.routes.is_all_off().then_some(Kind::AllOff));
+        kinds.extend(config.routes.all_off().map(Kind::AllOff));
         kinds.extend([
             Kind::unresolved(&self.checks),
             Kind::Bypassed(proxy.observations.bypassed_in_last_day(self.now)),

@@ -34,11 +34,6 @@ use crate::{
     upstream::CheckAnswer,
 };
 
-/// `oncegate check` gives these two texts as a warning.
-pub(crate) const ALL_OFF: &str = "no route enforces or shadows, so nothing is protected";
-pub(crate) const ALL_OFF_REMEDY: &str =
-    "set `mode` to `enforce` or `shadow` in `[defaults]` or a `[[route]]`";
-
 impl Finding<'_> {
     pub(super) fn report(&self, now: WallMillis) -> FindingReport {
         let remedy = (!self.has_ended()).then(|| self.kind.remedy());
@@ -162,7 +157,7 @@ impl Kind<'_> {
             }
             Self::HealthCheck(result) => result.to_string(),
             Self::StoreNotDurable(risk) => risk.clone(),
-            Self::AllOff => ALL_OFF.to_owned(),
+            Self::AllOff(cause) => cause.to_string(),
             Self::UnparsableRequests(count) => {
                 requests(count, "could not be parsed, and did not reach the API")
             }
@@ -220,7 +215,7 @@ impl Kind<'_> {
             }
             Self::HealthCheck(result) => result.answer.remedy(),
             Self::StoreNotDurable(_) => "correct this before you go live",
-            Self::AllOff => ALL_OFF_REMEDY,
+            Self::AllOff(cause) => cause.remedy(),
             Self::UnparsableRequests(_) => {
                 "the log has the causes and clients (docs/reference/http.md#unparsable-requests)"
             }

@@ -12,7 +12,7 @@ use oncegate_core::{
         identity::caller::is_tool_header,
         policy::{ScopeSource, risk::Risk},
     },
-    routes::{Reachability, Route},
+    routes::{AllOff, Reachability, Route},
 };
 
 use super::fields::is_within;
@@ -26,7 +26,6 @@ use crate::{
         types::{Pem, WhenUnknown},
     },
     jwt::{JwksSource, Trust},
-    report::{ALL_OFF, ALL_OFF_REMEDY},
     store::{Location, RedisEndpoint},
     telemetry::timestamp::{self, format_unix},
     tls::{Client, ExpiryStatus, Validity, server::Server},
@@ -247,9 +246,13 @@ fn check_guarantee(file: &ConfigFile, settings: &Settings, sink: &mut Sink) {
         }
     }
 
-    if settings.routes.is_all_off() {
-        let span = file.defaults.mode.span.clone();
-        sink.warning(span, ALL_OFF).hint(ALL_OFF_REMEDY);
+    if let Some(cause) = settings.routes.all_off() {
+        let span = match cause {
+            AllOff::Mode => file.defaults.mode.span.clone(),
+            AllOff::NoMethods => file.defaults.methods.span.clone(),
+            AllOff::HiddenBy(index) => file.routes[index].rules.mode.span.clone(),
+        };
+        sink.warning(span, cause.to_string()).hint(cause.remedy());
     }
 }
 

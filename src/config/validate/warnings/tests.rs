@@ -212,6 +212,23 @@ fn warns_if_every_route_is_off() {
 }
 
 #[test]
+fn warns_if_no_request_is_left_for_the_defaults() {
+    for (file, place) in [
+        ("[defaults]\nmethods = []", "6:11"),
+        (
+            "[[route]]\nname = 'rest'\npath = '/{*rest}'\nmode = 'off'",
+            "8:8",
+        ),
+    ] {
+        assert_eq!(
+            only_warning(file),
+            format!("{place}: no route enforces or shadows, so nothing is protected")
+        );
+        assert_no_warnings(&format!("{file}\n{ROUTE}methods = ['POST']"));
+    }
+}
+
+#[test]
 fn wildcards_of_other_routers_are_rejected_with_the_right_spelling() {
     let route = |path: &str| format!("[[route]]\nname = 'a'\npath = '{path}'");
 

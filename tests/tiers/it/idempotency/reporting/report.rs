@@ -608,10 +608,22 @@ fn risky_setting_is_a_warning_and_a_note_of_its_route() {
 #[test]
 fn configuration_in_which_every_route_is_off_is_a_warning_and_a_note() {
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).defaults("mode = 'off'").start();
+    let builder = || Proxy::builder(&upstream);
+    let catch_all = "name = 'rest'\npath = '/{*rest}'\nmode = 'off'";
 
-    let warning = proxy.wait_event("no route enforces or shadows, so nothing is protected");
-    assert_eq!(warning["level"], "WARN");
+    for (config, remedy) in [
+        (builder().defaults("mode = 'off'"), "set `mode`"),
+        (builder().defaults("methods = []"), "list the methods"),
+        (builder().route(catch_all), "its own `[[route]]`"),
+    ] {
+        let proxy = config.start();
 
-    assert_eq!(kinds(&report::fetch(&proxy)), ["all-off"]);
+        let warning = proxy.wait_event("no route enforces or shadows, so nothing is protected");
+        assert_eq!(warning["level"], "WARN");
+        assert!(warning.to_string().contains(remedy), "{warning}");
+
+        let report = report::fetch(&proxy);
+        assert_eq!(kinds(&report), ["all-off"]);
+        assert!(report.to_string().contains(remedy), "{report}");
+    }
 }
