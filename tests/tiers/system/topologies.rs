@@ -4,6 +4,7 @@ mod cluster;
 mod cluster_interrupted_migration;
 mod cluster_monitoring;
 mod cluster_slot_reassignment;
+mod maxclients;
 mod replicas;
 mod sentinel;
 mod tls;

@@ -92,6 +92,16 @@ impl NodeError {
         }
     }
 
+    /// Ranks the errors of several servers. The lowest is reported, so that the store counts as
+    /// unreachable only if no server has replied.
+    pub(crate) fn rank(&self) -> u8 {
+        match self {
+            Self::Unusable(_) => 0,
+            Self::NotReady(_) => 1,
+            Self::Unreachable(_) => 2,
+        }
+    }
+
     /// Returns the same variant with `context` before the message. A [`Refusal`] is rebuilt from
     /// that text, so it loses its `kind`.
     #[must_use]

@@ -7,7 +7,7 @@ use std::{io, net::IpAddr, sync::Arc, time::Duration};
 
 use futures_util::TryFutureExt;
 use redis::{
-    AsyncConnectionConfig, Cmd, FromRedisValue, RedisConnectionInfo, RedisError,
+    AsyncConnectionConfig, Cmd, ErrorKind, FromRedisValue, RedisConnectionInfo, RedisError, Value,
     aio::MultiplexedConnection, cmd,
 };
 use tokio::{
@@ -39,6 +39,11 @@ const TCP_USER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The most bytes to read of a one-line reply that is read without the `redis` crate.
 const MAX_LINE_LEN: u64 = 512;
+
+/// How long [`first_reply`] listens before it sends a command. If Redis closes a socket with an
+/// unread command, the TCP reset can discard its error. The wait is short, because the search for a
+/// new primary includes it.
+const REJECTION_WAIT: Duration = Duration::from_millis(10);
 
 /// How to connect to any node, and what to require of it.
 #[derive(Clone)]
@@ -259,12 +264,8 @@ fn set_socket_options(stream: &TcpStream) -> io::Result<()> {
 async fn confirm_tls_accepted(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
 ) -> io::Result<()> {
-    let send_ping = async {
-        stream.write_all(b"PING\r\n").await?;
-        stream.flush().await
-    };
     // A failed write is reported only after the read, because a TLS alert has the real cause.
-    let sent: io::Result<()> = send_ping.await;
+    let sent = send_ping(stream).await;
 
     // The reply is discarded, because both `PONG` and `NOAUTH` show that the TLS session works. It
     // is read without a buffer, so that nothing after its line is taken from the stream.
@@ -284,37 +285,11 @@ async fn confirm_tls_accepted(
     Ok(())
 }
 
-/// Reads the error that Redis sends before it closes a rejected connection, for example because of
-/// `maxclients` or protected mode. Returns `None` if there is no such error, or with TLS.
+/// If `error` is a dropped connection, asks the server for the cause on a new connection. Returns
+/// `error` itself if it is of another kind, or if the server gives no reply.
 ///
-/// This function opens a new connection and sends nothing. If Redis closed the socket with a
-/// command still unread, the resulting TCP reset could discard the error before it is read here.
-pub(crate) async fn read_rejection(
-    endpoint: &RedisEndpoint,
-    options: &ConnectOptions,
-) -> Option<RedisError> {
-    if options.tls.is_some() {
-        return None;
-    }
-
-    let read_line = async {
-        let socket = dial(endpoint, options).await?;
-        let mut reader = BufReader::new(socket.take(MAX_LINE_LEN));
-        let mut line = Vec::new();
-        reader.read_until(b'\n', &mut line).await?;
-        Ok::<_, RedisError>(line)
-    };
-    let Ok(Ok(line)) = timeout(options.timeout, read_line).await else {
-        return None;
-    };
-
-    let reply = redis::parse_redis_value(&line).ok()?;
-    reply.extract_error().err()
-}
-
-/// Returns `error`, or [`not_redis`] if its cause is a proxy such as twemproxy, which closes the
-/// connection after any command that it does not know.
-pub(crate) async fn detect_proxy(
+/// A server that replies must not count as unreachable, because requests could then bypass it.
+pub(crate) async fn explain_drop(
     error: RedisError,
     endpoint: &RedisEndpoint,
     options: &ConnectOptions,
@@ -322,16 +297,55 @@ pub(crate) async fn detect_proxy(
     if !was_dropped(&error) {
         return error;
     }
+    let Ok(reply) = Box::pin(first_reply(endpoint, options)).await else {
+        return error;
+    };
 
-    // The symptom must repeat, because a Redis that is shutting down can show it once.
+    // These are the codes for `maxclients` and for protected mode.
+    if let Err(rejection) = reply.extract_error()
+        && matches!(rejection.code(), Some("ERR" | "DENIED"))
+    {
+        return rejection;
+    }
+
+    // A proxy such as twemproxy closes the connection after any command that it does not know. The
+    // symptom must repeat, because a Redis that is shutting down can show it once.
     for _ in 0..2 {
         if !Box::pin(closes_after_info(endpoint, options)).await {
-            return error;
+            let text = "the server replies, but has closed a connection; it may be near maxclients";
+            return (ErrorKind::Client, text).into();
         }
     }
     let symptom = "it answers PING, but closes the connection after INFO, as twemproxy does. \
                    Point store.url at Redis itself";
     not_redis(symptom.to_owned())
+}
+
+/// Returns the error with which the server rejects a new connection, or else its reply to `PING`.
+/// The `redis` crate can lose that error, because it answers no command.
+async fn first_reply(
+    endpoint: &RedisEndpoint,
+    options: &ConnectOptions,
+) -> Result<Value, RedisError> {
+    let mut socket = BufReader::new(dial(endpoint, options).await?);
+    let mut line = Vec::new();
+
+    let exchange = async {
+        let is_silent = timeout(REJECTION_WAIT, socket.fill_buf()).await.is_err();
+        if is_silent {
+            // A rejection may still be readable after a failed write.
+            let _ = send_ping(&mut socket).await;
+        }
+        socket.take(MAX_LINE_LEN).read_until(b'\n', &mut line).await
+    };
+    with_timeout(options.timeout, exchange).await?;
+
+    redis::parse_redis_value(&line)
+}
+
+async fn send_ping(stream: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+    stream.write_all(&cmd("PING").get_packed_command()).await?;
+    stream.flush().await
 }
 
 async fn closes_after_info(endpoint: &RedisEndpoint, options: &ConnectOptions) -> bool {

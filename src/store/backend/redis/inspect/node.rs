@@ -12,7 +12,7 @@ use crate::store::{
         finding::Finding,
         redis::{
             conn::{
-                connect::{ConnectOptions, Drivers, detect_proxy, open, query, with_timeout},
+                connect::{ConnectOptions, Drivers, explain_drop, open, query, with_timeout},
                 errors::TopologyKind,
             },
             info::{info_field, info_number},
@@ -122,7 +122,7 @@ impl<'a> NodeInspector<'a> {
         } = match self.connect(&mut drivers).await {
             Ok(connected) => connected,
             Err(error) => {
-                let error = detect_proxy(error, &self.endpoint, self.options).await;
+                let error = explain_drop(error, &self.endpoint, self.options).await;
                 findings.push(self.failure(&self.name, &error));
                 return Vec::new();
             }

@@ -271,15 +271,8 @@ fn best_view(
     if let Some(best) = views.into_iter().reduce(ClusterView::better) {
         return Ok(best);
     }
-    if let Some(unusable) = errors.iter().find(|error| error.is_unusable()) {
-        return Err(unusable.clone());
-    }
-    match errors.first() {
-        Some(error) => Err(error.clone()),
-        None => Err(NodeError::Unreachable(
-            "no cluster node is known".to_owned(),
-        )),
-    }
+    let error = errors.into_iter().min_by_key(NodeError::rank);
+    Err(error.unwrap_or_else(|| NodeError::Unreachable("no cluster node is known".to_owned())))
 }
 
 /// Parses the reply of `node` to [`view_query`]. A view without any slots is an error.

@@ -8,7 +8,7 @@ use redis::{Pipeline, RedisError, Value, aio::MultiplexedConnection};
 use crate::store::{
     RedisEndpoint,
     backend::redis::conn::{
-        connect::{ConnectOptions, Drivers, detect_proxy, open, with_timeout},
+        connect::{ConnectOptions, Drivers, explain_drop, open, with_timeout},
         errors::is_misconfiguration,
     },
 };
@@ -87,7 +87,7 @@ impl Peer {
 
         match reply {
             Ok(results) => Ok(results),
-            Err(error) => Err(detect_proxy(error, &self.endpoint, options).await),
+            Err(error) => Err(explain_drop(error, &self.endpoint, options).await),
         }
     }
 

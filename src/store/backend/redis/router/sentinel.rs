@@ -8,7 +8,7 @@
 use std::{sync::Arc, time::Duration};
 
 use oncegate_core::data_loss::new_store::MAX_RECONNECT_DELAY;
-use redis::{Pipeline, RedisError, Value, from_redis_value};
+use redis::{ErrorKind, Pipeline, RedisError, Value, from_redis_value};
 use tokio::{
     sync::{Notify, watch},
     time::timeout,
@@ -174,11 +174,7 @@ pub(crate) fn select_primary(
 }
 
 fn most_actionable_error(failures: &[FailedSentinel]) -> NodeError {
-    let chosen = failures.iter().min_by_key(|failure| match failure.error {
-        NodeError::Unusable(_) => 0,
-        NodeError::NotReady(_) => 1,
-        NodeError::Unreachable(_) => 2,
-    });
+    let chosen = failures.iter().min_by_key(|failure| failure.error.rank());
     let Some(FailedSentinel { sentinel, error }) = chosen else {
         return NodeError::Unreachable("store.url lists no Sentinels".to_owned());
     };
@@ -231,7 +227,7 @@ pub(crate) fn detail<'a>(details: &'a [String], name: &str) -> Option<&'a str> {
 }
 
 /// Classifies a Sentinel error and adds a remedy. The result is `Unusable` if an operator must
-/// change the configuration, `NotReady` at `maxclients`, and `Unreachable` otherwise.
+/// change the configuration, `NotReady` at or near `maxclients`, and `Unreachable` otherwise.
 fn classify_error(error: &RedisError) -> NodeError {
     if let Some(text) = tls::explain_error(error, "store.tls") {
         return NodeError::Unusable(text.into());
@@ -254,6 +250,13 @@ fn classify_error(error: &RedisError) -> NodeError {
         Some("ERR") if error_text.starts_with(errors::TOO_MANY_CLIENTS) => {
             let text = "the Sentinel has too many clients: raise maxclients in its configuration";
             return NodeError::NotReady(Refusal::new(RefusalCause::TooManyConnections, text));
+        }
+        None if error.kind() == ErrorKind::Client => {
+            return NodeError::NotReady(error.to_string().into());
+        }
+        Some("DENIED") => {
+            "the Sentinel is in protected mode: set a password or `protected-mode no` in its \
+             configuration"
         }
         Some(_) | None if errors::is_misconfiguration(error) => {
             let text = "the credentials in store.sentinel_auth were rejected";
@@ -390,13 +393,5 @@ mod tests {
             Err(NodeError::Unreachable(text)) => assert!(text.contains("gone"), "{text}"),
             other => panic!("{other:?}"),
         }
-    }
-
-    #[test]
-    fn full_sentinel_is_not_ready_and_names_maxclients() {
-        let failure = classify_error(&error("-ERR max number of clients reached"));
-
-        assert!(matches!(failure, NodeError::NotReady(_)), "{failure:?}");
-        assert!(failure.to_string().contains("maxclients"), "{failure}");
     }
 }

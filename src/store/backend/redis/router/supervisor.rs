@@ -600,19 +600,11 @@ impl Target {
 }
 
 async fn explain_connect_error(
-    mut error: RedisError,
+    error: RedisError,
     endpoint: &RedisEndpoint,
     options: &ConnectOptions,
 ) -> NodeError {
-    // Redis sends its reason, such as `maxclients`, before it drops a connection. `error` does not
-    // contain that reason, so a second connection is opened just to read it.
-    if was_dropped(&error)
-        && let Some(reason) = connect::read_rejection(endpoint, options).await
-    {
-        error = reason;
-    }
-
-    let error = connect::detect_proxy(error, endpoint, options).await;
+    let error = connect::explain_drop(error, endpoint, options).await;
     match preflight::classify_error(&error, options) {
         NodeError::Unreachable(text) => NodeError::Unreachable(text + hint_for(&error, options)),
         failure @ (NodeError::NotReady(_) | NodeError::Unusable(_)) => failure,
