@@ -130,6 +130,10 @@ async fn check_health_uri(settings: &upstream::Settings) -> Vec<Finding> {
     findings
 }
 
+const LOOKUP_REMEDY: &str = "make the endpoint answer 401 to an invalid credential, or choose \
+    another GET that needs a login and names the user; if there is none, see \
+    docs/guides/caller-scope.md#globally-unique-keys";
+
 /// Asks each `forward-auth` endpoint once who holds an invented credential.
 async fn check_forward_auth(settings: &Settings) -> Vec<Finding> {
     let check = "forward-auth";
@@ -161,16 +165,19 @@ async fn check_forward_auth(settings: &Settings) -> Vec<Finding> {
         findings.push(match lookup {
             Ok(StrangerLookup::Identified) => Finding::error(
                 check,
-                format!("{name} gives an ID to an invented credential"),
-                "make the endpoint answer 401; everyone with that ID shares stored responses, and \
-                 can get a false `cancelled`",
+                format!(
+                    "{name} gives an ID to an invented credential; everyone with that ID shares \
+                     stored responses, and can get a false `cancelled`"
+                ),
+                LOOKUP_REMEDY,
             ),
             Ok(StrangerLookup::Inconclusive(status)) => Finding::warning(
                 check,
                 format!("cannot test {name}: it answered {}", status.as_u16()),
-                "check forward_auth.request, and make the endpoint answer 401 to an invalid \
-                 credential; if the API requires its public host, make upstream.health_uri a URL \
-                 with that host",
+                format!(
+                    "check forward_auth.request; if the API requires its public host, make \
+                     upstream.health_uri a URL with that host; otherwise {LOOKUP_REMEDY}"
+                ),
             ),
             Ok(StrangerLookup::Failed(answer)) => {
                 let message = format!("cannot test {name}: it {answer}");

@@ -63,7 +63,12 @@ impl FromText for AuthorizeRequest {
         let method = match method_name {
             "GET" => Method::GET,
             "HEAD" => Method::HEAD,
-            _ => return Err(invalid("the authorization request must use GET or HEAD")),
+            _ => {
+                let message = "the authorization request must use GET or HEAD";
+                let hint = "for example `GET /me`; to identify callers without such an endpoint, \
+                            see docs/guides/caller-scope.md#globally-unique-keys";
+                return Err(ParseError::new(message).hint(hint));
+            }
         };
 
         // The parser silently drops a fragment, which the comparison with `path` detects.

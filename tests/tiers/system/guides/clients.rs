@@ -14,12 +14,16 @@ fn follow(page: &Page, payments: usize) {
 
 /// Returns the guide about callers with only one of its alternatives.
 fn scope_guide(choice: &str) -> Page {
-    ["API keys", "JWTs", "Ask your API"]
+    let other_check = match choice {
+        "Globally unique keys" => "With API keys, JWTs or a lookup",
+        _ => "With globally unique keys",
+    };
+    let page = Page::guide("caller-scope").without(other_check);
+
+    ["API keys", "JWTs", "Ask your API", "Globally unique keys"]
         .into_iter()
         .filter(|title| *title != choice)
-        .fold(Page::guide("caller-scope"), |page, title| {
-            page.without(title)
-        })
+        .fold(page, |page, title| page.without(title))
 }
 
 #[test]
@@ -35,6 +39,11 @@ fn jwts_identify_callers() {
 #[test]
 fn lookups_identify_callers() {
     follow(&scope_guide("Ask your API"), 2);
+}
+
+#[test]
+fn globally_unique_keys_pay_once_after_a_new_login() {
+    follow(&scope_guide("Globally unique keys"), 2);
 }
 
 #[test]
