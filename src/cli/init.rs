@@ -16,7 +16,7 @@ const CONFIG: &str = include_str!("init/oncegate.toml");
 const SERVICES: &str = include_str!("init/services.yaml");
 
 /// Ends the configuration, except with Compose, where `services.yaml` has these settings.
-const SERVER_COMMENT: &str = include_str!("init/server.toml");
+const WITHOUT_COMPOSE: &str = include_str!("init/without-compose.toml");
 
 const GITIGNORE: &str = "\
 # Keys, passwords, the admin token and the store must stay out of version control.
@@ -138,7 +138,7 @@ impl<'a> Folder<'a> {
 
     /// Completes the folder, and returns the user's next steps.
     fn write_starter_files(mut self) -> io::Result<String> {
-        let config = format!("{CONFIG}\n{SERVER_COMMENT}");
+        let config = format!("{CONFIG}{WITHOUT_COMPOSE}");
         self.write(".gitignore", 0o644, GITIGNORE)?;
         self.write("oncegate.toml", 0o644, &config)?;
         self.write("oncegate.key", 0o600, &generate_key()?)?;

@@ -58,6 +58,19 @@ fn starter_is_valid_and_its_keys_are_private() {
 }
 
 #[test]
+fn starter_is_valid_with_its_commented_redis_url() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("oncegate.toml");
+    init(dir.path(), "", ".");
+
+    let config = fs::read_to_string(&file).unwrap();
+    let (before, after) = config.split_once("# url = \"redis:").unwrap();
+    fs::write(file, format!("{before}url = \"redis:{after}")).unwrap();
+
+    assert_valid(dir.path());
+}
+
+#[test]
 fn container_can_read_the_compose_folder_despite_the_umask() {
     let dir = tempfile::tempdir().unwrap();
     let config_dir = dir.path().join("config");
