@@ -36,11 +36,6 @@ impl Space {
     }
 }
 
-/// Formats a size for a message, such as `1.5 MiB`.
-pub(in crate::store) fn format_mib(bytes: u64) -> String {
-    format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20))
-}
-
 /// The result of [`Store::usage`](crate::store::Store::usage).
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Usage {

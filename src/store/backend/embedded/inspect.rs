@@ -12,6 +12,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use bytesize::ByteSize;
 use oncegate_core::idempotency::RecordId;
 use rusqlite::Connection;
 
@@ -28,17 +29,12 @@ use super::{
 };
 use crate::{
     BoxError,
-    store::{
-        backend::{
-            Row, Selection,
-            finding::{Finding, SLOW_STORE},
-        },
-        checks::usage::format_mib,
+    store::backend::{
+        Row, Selection,
+        finding::{Finding, SLOW_STORE},
     },
     sys,
 };
-
-const MIB: u64 = 1 << 20;
 
 const MAKE_ROOM: &str = "free disk space, or move the store with `oncegate migrate`";
 
@@ -150,7 +146,7 @@ fn check_file(path: &Path, max_size: u64) -> Result<Finding, FileError> {
         check_header(&file, &wal_path)?;
     }
 
-    let size = format_mib(metadata.len());
+    let size = ByteSize(metadata.len());
     if metadata.mode() & ACCESS_BY_OTHERS != 0 {
         let message = format!(
             "{location}, {size}: contains stored responses and is accessible to other users"
@@ -160,8 +156,8 @@ fn check_file(path: &Path, max_size: u64) -> Result<Finding, FileError> {
     }
 
     let in_use = describe_whether_in_use(&metadata, &wal_path)?;
-    let max_mib = max_size / MIB;
-    let message = format!("{location}, {size} (store.max_size is {max_mib} MiB), {in_use}");
+    let max_size = ByteSize(max_size);
+    let message = format!("{location}, {size} (store.max_size is {max_size}), {in_use}");
     Ok(Finding::ok(check, message))
 }
 
@@ -208,7 +204,7 @@ fn check_free_space(directory: &Path) -> Finding {
     }
 
     match space.disk_free() {
-        Some(free) => Finding::ok(check, format!("{} MiB free", free / MIB)),
+        Some(free) => Finding::ok(check, format!("{} free", ByteSize(free))),
         None => Finding::warning(check, "cannot determine the free space", ""),
     }
 }

@@ -2,13 +2,10 @@
 
 use std::path::Path;
 
+use bytesize::ByteSize;
 use rustix::fs::statvfs;
 
-use crate::store::checks::{
-    health::LowCapacity,
-    suspension::SuspendReason,
-    usage::{Space, format_mib},
-};
+use crate::store::checks::{health::LowCapacity, suspension::SuspendReason, usage::Space};
 
 /// A twentieth of the disk is reserved for the responses of requests in flight, but at least
 /// [`MIN_RESERVE`] and at most [`MAX_RESERVE`] bytes.
@@ -86,8 +83,8 @@ impl SpaceLimits {
         if let Some(disk) = self.disk
             && disk.free < disk.reserve()
         {
-            let free = format_mib(disk.free);
-            let reserve = format_mib(disk.reserve());
+            let free = ByteSize(disk.free);
+            let reserve = ByteSize(disk.reserve());
             let message = format!(
                 "the store's disk has {free} free, less than the {reserve} reserved for requests \
                  in flight; free disk space or move the store with `oncegate migrate`"
@@ -99,8 +96,8 @@ impl SpaceLimits {
         }
 
         if used >= self.max_size {
-            let used = format_mib(used);
-            let limit = format_mib(self.max_size);
+            let used = ByteSize(used);
+            let limit = ByteSize(self.max_size);
             let message = format!(
                 "the store uses {used} and its limit is {limit}; raise store.max_size or shorten \
                  `retention`"

@@ -3,6 +3,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use bytesize::ByteSize;
 use redis::{RedisError, aio::MultiplexedConnection, cmd, pipe};
 
 use super::{slow_finding, unreachable_finding};
@@ -21,7 +22,7 @@ use crate::store::{
             preflight::{self, NodeError, acl},
         },
     },
-    checks::usage::{Space, format_mib},
+    checks::usage::Space,
 };
 
 /// A larger skew makes timestamps in logs and records hard to correlate.
@@ -272,14 +273,14 @@ impl<'a> NodeInspector<'a> {
             return Finding::warning(check, "INFO does not report memory usage", "");
         };
         if limit == 0 {
-            return Finding::ok(check, format!("{} used, no maxmemory", format_mib(used)));
+            return Finding::ok(check, format!("{} used, no maxmemory", ByteSize(used)));
         }
 
         let percent = used.saturating_mul(100) / limit;
         let message = format!(
             "{} of {} used ({percent} %)",
-            format_mib(used),
-            format_mib(limit)
+            ByteSize(used),
+            ByteSize(limit)
         );
         if percent >= SUSPEND_PERCENT {
             let message = format!("{message}: new keys get 503 above {SUSPEND_PERCENT} %");

@@ -1,5 +1,6 @@
 //! Decides from a primary's memory usage whether it has room for new claims.
 
+use bytesize::ByteSize;
 use redis::cmd;
 
 use crate::store::{
@@ -9,11 +10,7 @@ use crate::store::{
         partition::Partition,
         router::Router,
     },
-    checks::{
-        health::LowCapacity,
-        suspension::SuspendReason,
-        usage::{Space, format_mib},
-    },
+    checks::{health::LowCapacity, suspension::SuspendReason, usage::Space},
     error::RefusalKind,
 };
 
@@ -107,8 +104,8 @@ pub(crate) fn check_space(space: Option<Space>, was_full: bool) -> Option<LowCap
          raise maxmemory with CONFIG SET and in its configuration, shorten retention, or move to \
          a larger Redis with `oncegate migrate`. `oncegate keys purge` frees space too, but its \
          keys can execute again",
-        format_mib(used),
-        format_mib(limit)
+        ByteSize(used),
+        ByteSize(limit)
     );
     Some(LowCapacity {
         reason: SuspendReason::Full,
