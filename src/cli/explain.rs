@@ -23,6 +23,9 @@ use crate::{app::sample_probe::SampleProbe, config::Settings};
 /// assumes, how the caller is identified, the fingerprint and the record ID. Does not send the
 /// request or print credentials. Only --probe can print the key. A JWT is not verified if jwt.jwks
 /// is a URL.
+///
+/// Assumes that the request line and headers are valid HTTP. For example, the proxy refuses a
+/// request with two Host headers, even if this command calls it protected.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     /// Configuration file [default: $ONCEGATE_CONFIG, ./oncegate.toml, then
