@@ -94,7 +94,7 @@ pub(crate) struct AccessLog {
     /// Where the answer is counted, or `None` if the request has no key.
     recent_answers: Option<Arc<Counters<Answer>>>,
     /// Whether the request is unprotected because `request-hash` has found no caller.
-    pub(super) has_no_caller: bool,
+    has_no_caller: bool,
     pub(super) record_id: Option<RecordId>,
     pub(super) upstream: Option<LastAddress>,
     pub(super) is_cancellation: bool,

@@ -300,7 +300,10 @@ pub(super) async fn problem_reply(
     let format = ProblemFormat::for_request(&request.headers);
     let mut response = problem.into_response(format, &config.settings);
     discard_upload(request, upload, unread, response.headers_mut()).await;
-    Reply { response, status }
+    Reply {
+        response,
+        status: Some(status),
+    }
 }
 
 #[cfg(test)]

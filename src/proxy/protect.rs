@@ -16,6 +16,7 @@ mod upstream_wait;
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use http::Response;
 use oncegate_core::{
     idempotency::{
         CancelHeader, Disposition, IdempotencyKey, Intent, Rejection, StoredResponse,
@@ -37,7 +38,7 @@ use self::{
 };
 use super::{
     access_log::AccessLog,
-    body::{self, UnreadBody, Upload, discard_upload},
+    body::{self, Body, UnreadBody, Upload, discard_upload},
     error::{ProxyError, problem_reply},
     passthrough::{self, ForwardResult, OnDisconnect},
     reply::{Reply, problem::Problem},
@@ -174,7 +175,8 @@ async fn deny(context: &RequestContext, response: AuthResponse, upload: &mut imp
     reply
 }
 
-/// Forwards a request whose key was its hash, and which has turned out to have no caller.
+/// Forwards a request whose key was its hash, and which has turned out to have no caller. It is
+/// answered like any request without a key.
 async fn forward_without_caller(
     context: &RequestContext,
     route: &Route,
@@ -190,7 +192,11 @@ async fn forward_without_caller(
         Some(parsed) => parsed.bytes,
         None => read_body(context, route.policy.max_request_body, upload, access).await?,
     };
-    forward_unclaimed(context, body, access).await
+    let response = forward_unclaimed(context, body, access).await?;
+    Ok(Reply {
+        response,
+        status: None,
+    })
 }
 
 /// Forwards the request without a claim, because the store is down and the route has
@@ -205,9 +211,12 @@ async fn bypass(operation: &Operation<'_>, access: &mut AccessLog) -> Result<Rep
     operation.metrics().record(RouteEvent::Bypassed);
     access.cause = Some(StoreError::unreachable_cause());
 
-    let reply = forward_unclaimed(context, operation.body.clone(), access).await?;
-    access.explain_refusal(&context.inbound, reply.response.status());
-    Ok(reply)
+    let response = forward_unclaimed(context, operation.body.clone(), access).await?;
+    access.explain_refusal(&context.inbound, response.status());
+    Ok(Reply {
+        response,
+        status: Some(IdempotencyStatus::Unprotected),
+    })
 }
 
 /// Sends a buffered request that has no claim, and returns the response without storing it.
@@ -215,7 +224,7 @@ async fn forward_unclaimed(
     context: &RequestContext,
     body: Bytes,
     access: &mut AccessLog,
-) -> Result<Reply, ProxyError> {
+) -> Result<Response<Body>, ProxyError> {
     let head = context.outbound_head(RequestKind::Protected)?;
     let body = body::full(body);
 
@@ -223,10 +232,7 @@ async fn forward_unclaimed(
     let ForwardResult { response, .. } =
         passthrough::call_upstream(context, head, body, OnDisconnect::KeepWaiting, access).await;
 
-    Ok(Reply {
-        response,
-        status: IdempotencyStatus::Unprotected,
-    })
+    Ok(response)
 }
 
 /// Completes the claim as cancelled, and returns the 410 once the store has acknowledged that.

@@ -30,7 +30,8 @@ const ADDED_HEADERS: usize = 4;
 /// A response, with the value for its `Idempotency-Status`.
 pub(super) struct Reply {
     pub(super) response: Response<Body>,
-    pub(super) status: IdempotencyStatus,
+    /// `None` if the request has turned out to have no key, so that it gets no such header.
+    pub(super) status: Option<IdempotencyStatus>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

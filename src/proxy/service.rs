@@ -208,9 +208,7 @@ pub(crate) async fn respond(
         Err(error) => Box::pin(error.into_reply(&context, &route, &mut upload, access)).await,
     };
 
-    // A hash that has turned out to have no caller is answered like any request without a key.
-    let is_keyless = access.has_no_caller && reply.status == IdempotencyStatus::Unprotected;
-    if needs_idempotency_status && !is_keyless {
+    if needs_idempotency_status {
         add_idempotency_status(&mut reply, &context.inbound.parts, access);
     }
     reply.response
@@ -238,7 +236,7 @@ fn final_recipient_reply() -> Reply {
 
     Reply {
         response,
-        status: IdempotencyStatus::NotExecuted,
+        status: Some(IdempotencyStatus::NotExecuted),
     }
 }
 
@@ -280,6 +278,8 @@ fn estimate_route<'c>(config: &'c ConfigSnapshot, request: &Parts) -> Routed<'c>
 }
 
 fn add_idempotency_status(reply: &mut Reply, request: &Parts, access: &mut AccessLog) {
-    add_idempotency_headers(reply.response.headers_mut(), reply.status, &request.headers);
-    access.idempotency_status = Some(reply.status);
+    if let Some(status) = reply.status {
+        add_idempotency_headers(reply.response.headers_mut(), status, &request.headers);
+        access.idempotency_status = Some(status);
+    }
 }

@@ -88,12 +88,12 @@ impl RouteObservations {
     pub(crate) fn record_undelivered(
         &self,
         status: StatusCode,
-        outcome: IdempotencyStatus,
+        outcome: Option<IdempotencyStatus>,
         problem: Option<&Problem>,
     ) {
         let answer = Answer {
             status: Some(status),
-            outcome: Some(outcome),
+            outcome,
             problem: problem.map(|problem| problem.kind),
             cause: problem.and_then(|problem| problem.cause),
             client_closed: true,
@@ -104,7 +104,11 @@ impl RouteObservations {
     }
 
     pub(crate) fn record_undelivered_problem(&self, problem: &Problem) {
-        self.record_undelivered(problem.status, problem.idempotency_status, Some(problem));
+        self.record_undelivered(
+            problem.status,
+            Some(problem.idempotency_status),
+            Some(problem),
+        );
     }
 
     /// Counts whether an execution had the fields that its route names in `reference` and `stamp`.

@@ -114,7 +114,7 @@ impl AuthResponse {
 
         Reply {
             response,
-            status: IdempotencyStatus::NotExecuted,
+            status: Some(IdempotencyStatus::NotExecuted),
         }
     }
 }

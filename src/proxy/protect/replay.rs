@@ -107,7 +107,7 @@ pub(super) async fn replay(
 
     Ok(Reply {
         response,
-        status: IdempotencyStatus::Replayed,
+        status: Some(IdempotencyStatus::Replayed),
     })
 }
 

@@ -231,7 +231,10 @@ impl Execution {
             }
         };
 
-        Ok(Executed::Reply(Box::new(Reply { response, status })))
+        Ok(Executed::Reply(Box::new(Reply {
+            response,
+            status: Some(status),
+        })))
     }
 
     fn report_truncated_body(&self, status: StatusCode, error: &str) {

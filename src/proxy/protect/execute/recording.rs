@@ -183,6 +183,6 @@ fn streaming_reply(
 
     Reply {
         response: Response::from_parts(head, body),
-        status: IdempotencyStatus::Executed,
+        status: Some(IdempotencyStatus::Executed),
     }
 }
