@@ -1,4 +1,4 @@
-# Checks that are too slow for every change. They are also on the release checklist in CONTRIBUTING.md.
+# Checks that are too slow for every change. They are also on the release checklist in RELEASING.md.
 name: Scheduled
 
 on:

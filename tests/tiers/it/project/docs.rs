@@ -31,6 +31,7 @@ pub(super) fn pages() -> Vec<String> {
         [
             "README.md",
             "CONTRIBUTING.md",
+            "RELEASING.md",
             "SECURITY.md",
             "benches/README.md",
             "docker/README.md",
