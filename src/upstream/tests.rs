@@ -25,18 +25,20 @@ const OK_RESPONSE: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
 
 const HEAD_END: &str = "\r\n\r\n";
 
+/// Returns the defaults of `[upstream]`, except for `connect_timeout`, whose default a busy machine
+/// could exceed.
 pub(crate) fn settings(target: Target) -> Settings {
     Settings {
         targets: vec![target],
-        http: HttpVersion::Auto,
+        http: HttpVersion::Http1,
         tls: None,
         connect_timeout: TEST_TIMEOUT,
-        response_timeout: Duration::from_secs(5),
-        max_execution: Duration::from_secs(5),
-        idle_reuse: IDLE_TIMEOUT,
-        max_connections: 4,
+        response_timeout: Duration::from_secs(60),
+        max_execution: Duration::from_secs(15 * 60),
+        idle_reuse: Duration::ZERO,
+        max_connections: 256,
         host: HostPolicy::Preserve,
-        forwarded: ForwardedStyle::None,
+        forwarded: ForwardedStyle::XForwarded,
         health_uri: None,
         try_duration: Duration::from_secs(8),
         confirms_every_address: false,
@@ -53,8 +55,8 @@ fn loopback(port: u16) -> Target {
 /// An [`Upstream`], which is the HTTP client under test, and the TCP listener that it connects to.
 /// The test acts as the server.
 ///
-/// A pool normally reuses nothing until it has seen a connection stay open for `idle_reuse`. The
-/// fixture skips that wait with `assume_evidence`.
+/// With reuse on, a pool reuses nothing until it has seen a connection stay open for `idle_reuse`.
+/// The fixture skips that wait with `assume_evidence`.
 struct TcpFixture {
     listener: TcpListener,
     upstream: Upstream,
@@ -63,6 +65,12 @@ struct TcpFixture {
 impl TcpFixture {
     async fn new() -> Self {
         Self::with_settings(|_| {}).await
+    }
+
+    /// A test that expects a connection not to be pooled needs this too, because by default none
+    /// is.
+    async fn with_reuse() -> Self {
+        Self::with_settings(|settings| settings.idle_reuse = IDLE_TIMEOUT).await
     }
 
     async fn with_settings(adjust: impl FnOnce(&mut Settings)) -> Self {
@@ -141,11 +149,18 @@ struct UnixFixture {
 
 impl UnixFixture {
     fn new() -> Self {
+        Self::with_settings(|_| {})
+    }
+
+    fn with_settings(adjust: impl FnOnce(&mut Settings)) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("app.sock");
         let listener = UnixListener::bind(&path).unwrap();
 
-        let upstream = Upstream::new(settings(Target::Unix(path)));
+        let mut settings = settings(Target::Unix(path));
+        adjust(&mut settings);
+
+        let upstream = Upstream::new(settings);
         pool(&upstream).assume_evidence();
         Self {
             listener,

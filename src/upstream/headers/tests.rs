@@ -36,10 +36,14 @@ impl Case {
             authority: "api.test",
             version: Version::HTTP_11,
             kind: STREAMED,
-            settings: settings(Target::Tcp {
-                host: "app".to_owned(),
-                port: 9000,
-            }),
+            settings: Settings {
+                // Most tests compare all headers, and would have to repeat the forwarding ones.
+                forwarded: ForwardedStyle::None,
+                ..settings(Target::Tcp {
+                    host: "app".to_owned(),
+                    port: 9000,
+                })
+            },
         }
     }
 

@@ -54,7 +54,9 @@ async fn forward(
 
 /// Starts a minimal proxy. Returns the client connection and the upstream fixture.
 async fn start_proxy(kind: RequestKind) -> (Peer<DuplexStream>, Arc<TcpFixture>) {
-    let fixture = Arc::new(TcpFixture::new().await);
+    // The tests compare whole heads, and the forwarding headers have tests of their own.
+    let fixture = TcpFixture::with_settings(|settings| settings.forwarded = ForwardedStyle::None);
+    let fixture = Arc::new(fixture.await);
     let (client, server) = tokio::io::duplex(1024 * 1024);
 
     let proxy_fixture = Arc::clone(&fixture);
@@ -343,7 +345,7 @@ async fn bodyless_response_gets_no_content_length() {
 
 #[tokio::test]
 async fn bodies_stream_in_full_duplex() {
-    let fixture = TcpFixture::new().await;
+    let fixture = TcpFixture::with_reuse().await;
     let (connection, mut peer) = fixture.connect().await;
     let (sender, request_body) = channel_body();
     let request = Request::post("/chat").body(request_body).unwrap();
@@ -393,7 +395,7 @@ fn websocket_request() -> Request<RequestBody> {
 
 #[tokio::test]
 async fn accepted_upgrade_opens_tunnel() {
-    let fixture = TcpFixture::new().await;
+    let fixture = TcpFixture::with_reuse().await;
     let (connection, mut peer) = fixture.connect().await;
     let reply = "\
         HTTP/1.1 101 Switching Protocols\r\n\
@@ -422,7 +424,7 @@ async fn accepted_upgrade_opens_tunnel() {
 
 #[tokio::test]
 async fn declined_upgrade_is_normal_response() {
-    let fixture = TcpFixture::new().await;
+    let fixture = TcpFixture::with_reuse().await;
     let (connection, mut peer) = fixture.connect().await;
 
     let response = exchange(connection, websocket_request(), &mut peer, OK_RESPONSE).await;

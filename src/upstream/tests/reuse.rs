@@ -21,7 +21,7 @@ async fn send_on_pooled(fixture: &TcpFixture, peer: &mut Peer<TcpStream>, reply:
 
 /// Returns whether the connection is reused after `reply` has been read.
 async fn is_reused_after(request: Request<RequestBody>, reply: &str) -> bool {
-    let fixture = TcpFixture::new().await;
+    let fixture = TcpFixture::with_reuse().await;
     let (connection, mut peer) = fixture.connect().await;
     let response = exchange(connection, request, &mut peer, reply).await;
     // The result is ignored, because some replies have an invalid body on purpose.
@@ -38,8 +38,20 @@ async fn is_reused_after(request: Request<RequestBody>, reply: &str) -> bool {
 }
 
 #[tokio::test]
-async fn connection_serves_sequential_requests() {
+async fn connection_is_closed_after_its_response_by_default() {
     let fixture = TcpFixture::new().await;
+    let (connection, mut peer) = fixture.connect().await;
+
+    let response = exchange(connection, get("/"), &mut peer, OK_RESPONSE).await;
+    assert_eq!(body_text(response).await, "ok");
+
+    peer.wait_closed().await;
+    assert_eq!(idle_count(&fixture.upstream), 0);
+}
+
+#[tokio::test]
+async fn connection_serves_sequential_requests() {
+    let fixture = TcpFixture::with_reuse().await;
     let mut peer = fixture.add_pooled_connection().await;
     let head = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n";
 
@@ -61,7 +73,11 @@ async fn connection_serves_sequential_requests() {
 /// connection task can lag behind the test.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn connection_is_pooled_before_permit_is_released() {
-    let fixture = TcpFixture::with_settings(|settings| settings.max_connections = 1).await;
+    let fixture = TcpFixture::with_settings(|settings| {
+        settings.idle_reuse = IDLE_TIMEOUT;
+        settings.max_connections = 1;
+    })
+    .await;
     let mut peer = fixture.add_pooled_connection().await;
     let empty_response = "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n";
 
@@ -189,7 +205,7 @@ async fn request_body_not_polled_to_end_allows_reuse() {
     let request = Request::post("/")
         .body(FourByteBody(body).boxed_unsync())
         .unwrap();
-    let fixture = TcpFixture::new().await;
+    let fixture = TcpFixture::with_reuse().await;
     let (connection, mut peer) = fixture.connect().await;
 
     let (response, ()) = tokio::join!(connection.send(request), async {
@@ -204,7 +220,7 @@ async fn request_body_not_polled_to_end_allows_reuse() {
 
 #[tokio::test]
 async fn close_delimited_body_ends_at_eof() {
-    let fixture = TcpFixture::new().await;
+    let fixture = TcpFixture::with_reuse().await;
     let (connection, mut peer) = fixture.connect().await;
     let reply = "HTTP/1.1 200 OK\r\n\r\nall of it";
 
@@ -221,7 +237,7 @@ async fn truncated_body_is_an_error() {
         "HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nhalf",
         "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n4\r\nhalf\r\n",
     ] {
-        let fixture = TcpFixture::new().await;
+        let fixture = TcpFixture::with_reuse().await;
         let (connection, mut peer) = fixture.connect().await;
 
         let response = exchange(connection, get("/"), &mut peer, reply).await;
@@ -236,7 +252,7 @@ async fn truncated_body_is_an_error() {
 
 #[tokio::test]
 async fn dropping_unread_body_closes_connection() {
-    let fixture = TcpFixture::new().await;
+    let fixture = TcpFixture::with_reuse().await;
     let (connection, mut peer) = fixture.connect().await;
     let unfinished_reply = "HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nab";
 
@@ -249,7 +265,7 @@ async fn dropping_unread_body_closes_connection() {
 
 #[tokio::test]
 async fn early_response_closes_connection() {
-    let fixture = TcpFixture::new().await;
+    let fixture = TcpFixture::with_reuse().await;
     let (connection, mut peer) = fixture.connect().await;
     let (_sender, unfinished_body) = channel_body();
     let request = Request::post("/upload")
@@ -265,7 +281,7 @@ async fn early_response_closes_connection() {
 
 #[tokio::test]
 async fn closed_pooled_connection_is_replaced() {
-    let fixture = TcpFixture::new().await;
+    let fixture = TcpFixture::with_reuse().await;
     let peer = fixture.add_pooled_connection().await;
     drop(peer);
     // Let the connection task notice the close.
@@ -287,7 +303,7 @@ async fn closed_pooled_connection_is_replaced() {
 
 #[tokio::test]
 async fn unexpected_data_closes_idle_connection() {
-    let fixture = TcpFixture::new().await;
+    let fixture = TcpFixture::with_reuse().await;
     let mut peer = fixture.add_pooled_connection().await;
 
     peer.write("HTTP/1.1 408 Request Timeout\r\nContent-Length: 0\r\n\r\n")
@@ -304,7 +320,7 @@ async fn unexpected_data_closes_idle_connection() {
 /// `timeout=0` announces that the upstream keeps no idle connection, so it is not pooled.
 #[tokio::test]
 async fn keep_alive_timeout_is_respected() {
-    let fixture = TcpFixture::new().await;
+    let fixture = TcpFixture::with_reuse().await;
     let mut peer = fixture.add_pooled_connection().await;
     let response =
         "HTTP/1.1 200 OK\r\nKeep-Alive: max=10, timeout=0\r\nContent-Length: 2\r\n\r\nok";
@@ -316,7 +332,7 @@ async fn keep_alive_timeout_is_respected() {
 
 #[tokio::test]
 async fn new_checkout_bypasses_pool() {
-    let fixture = TcpFixture::new().await;
+    let fixture = TcpFixture::with_reuse().await;
     let _peer = fixture.add_pooled_connection().await;
 
     let connection = fixture
@@ -330,7 +346,7 @@ async fn new_checkout_bypasses_pool() {
 
 #[tokio::test]
 async fn most_recent_connection_is_reused_first() {
-    let fixture = TcpFixture::new().await;
+    let fixture = TcpFixture::with_reuse().await;
     let mut older_peer = fixture.add_pooled_connection().await;
     let (connection, mut newer_peer) = fixture.connect().await;
     let no_content = "HTTP/1.1 204 No Content\r\n\r\n";
@@ -352,7 +368,7 @@ async fn most_recent_connection_is_reused_first() {
 
 #[tokio::test]
 async fn dropping_upstream_closes_connections() {
-    let fixture = TcpFixture::new().await;
+    let fixture = TcpFixture::with_reuse().await;
     let mut idle_peer = fixture.add_pooled_connection().await;
     let (connection, mut busy_peer) = fixture.connect().await;
     let TcpFixture {
@@ -377,7 +393,7 @@ async fn dropping_upstream_closes_connections() {
 
 #[tokio::test]
 async fn no_address_is_tried_after_the_connect_timeout() {
-    let fixture = TcpFixture::new().await;
+    let fixture = TcpFixture::with_reuse().await;
     let _peer = fixture.add_pooled_connection().await;
     // This describes a checkout whose time is already used up. It must fail without even taking the
     // pooled connection.

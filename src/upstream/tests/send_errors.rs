@@ -105,7 +105,7 @@ async fn malformed_response_is_response_lost() {
 #[tokio::test]
 async fn unsupported_transfer_coding_is_response_lost() {
     for codings in ["gzip, chunked", "chunked, chunked", "gzip", "identity"] {
-        let fixture = TcpFixture::new().await;
+        let fixture = TcpFixture::with_reuse().await;
         let (connection, peer) = fixture.connect().await;
         let reply = format!("HTTP/1.1 200 OK\r\nTransfer-Encoding: {codings}\r\n\r\n0\r\n\r\n");
 
@@ -127,7 +127,7 @@ async fn unrequested_upgrade_is_response_lost_and_closes() {
         (Some("websocket"), "h2c"),
         (Some("websocket"), ""),
     ] {
-        let fixture = TcpFixture::new().await;
+        let fixture = TcpFixture::with_reuse().await;
         let (connection, peer) = fixture.connect().await;
         let request = match offered {
             Some(protocol) => get_with_header("/ws", "upgrade", protocol),
@@ -163,7 +163,7 @@ async fn new_connection_closed_before_send_is_never_written() {
 
 #[tokio::test]
 async fn pooled_connection_closed_after_checkout_is_never_written() {
-    let fixture = TcpFixture::new().await;
+    let fixture = TcpFixture::with_reuse().await;
     let peer = fixture.add_pooled_connection().await;
     let connection = checkout_any(&fixture.upstream).await.unwrap();
     assert!(connection.is_reused());
@@ -280,15 +280,17 @@ async fn assert_upload_rejected<S: AsyncRead + AsyncWrite + Unpin>(
 
 #[tokio::test]
 async fn early_response_is_returned_despite_write_error() {
-    let fixture = UnixFixture::new();
-    let (connection, peer) = fixture.connect().await;
-    assert_upload_rejected(connection, peer).await;
-    assert_eq!(idle_count(&fixture.upstream), 0);
+    for idle_reuse in [Duration::ZERO, IDLE_TIMEOUT] {
+        let fixture = UnixFixture::with_settings(|settings| settings.idle_reuse = idle_reuse);
+        let (connection, peer) = fixture.connect().await;
+        assert_upload_rejected(connection, peer).await;
+        assert_eq!(idle_count(&fixture.upstream), 0);
 
-    let fixture = TcpFixture::new().await;
-    let (connection, peer) = fixture.connect().await;
-    assert_upload_rejected(connection, peer).await;
-    assert_eq!(idle_count(&fixture.upstream), 0);
+        let fixture = TcpFixture::with_settings(|settings| settings.idle_reuse = idle_reuse).await;
+        let (connection, peer) = fixture.connect().await;
+        assert_upload_rejected(connection, peer).await;
+        assert_eq!(idle_count(&fixture.upstream), 0);
+    }
 }
 
 #[tokio::test]
@@ -305,7 +307,7 @@ async fn data_received_before_request_is_not_its_response() {
 
 #[tokio::test]
 async fn cancelled_send_closes_connection() {
-    let fixture = TcpFixture::new().await;
+    let fixture = TcpFixture::with_reuse().await;
     let (connection, mut peer) = fixture.connect().await;
     let mut sending = Box::pin(connection.send(post("/pay", "body")));
     tokio::select! {
@@ -400,7 +402,7 @@ async fn never_written_is_accurate_when_racing_with_close() {
     const MIN_ROUNDS: usize = 75;
     const MAX_ROUNDS: usize = 5000;
 
-    let TcpFixture { listener, upstream } = TcpFixture::new().await;
+    let TcpFixture { listener, upstream } = TcpFixture::with_reuse().await;
     let received = ReceivedPaths::default();
     let server_log = Arc::clone(&received);
     let server = tokio::spawn(async move {
