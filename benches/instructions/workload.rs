@@ -59,7 +59,7 @@ impl Workload {
         Self {
             store,
             kind,
-            has_reuse: true,
+            has_reuse: false,
         }
     }
 
@@ -67,11 +67,11 @@ impl Workload {
     pub(crate) fn all() -> impl Iterator<Item = Self> {
         let first_payment = Self::new(Store::Redis, RequestKind::FirstPayment);
         let payments = [
+            first_payment,
             Self {
-                has_reuse: false,
+                has_reuse: true,
                 ..first_payment
             },
-            first_payment,
             Self::new(Store::Redis, RequestKind::ReplayedPayment),
         ];
 
@@ -164,7 +164,7 @@ impl Workload {
             RequestKind::Referenced { format, references } => {
                 return format!("references, {format}, {references}");
             }
-            RequestKind::FirstPayment if !self.has_reuse => return "payment, no reuse".to_owned(),
+            RequestKind::FirstPayment if self.has_reuse => return "payment, reuse".to_owned(),
             RequestKind::FirstPayment => return "payment, first execution".to_owned(),
             RequestKind::ReplayedPayment => return "payment, replay".to_owned(),
             RequestKind::FirstExecution => "first execution",
@@ -199,19 +199,20 @@ impl Workload {
             | RequestKind::Routed { .. }
             | RequestKind::Referenced { .. } => {
                 client.expect(&request("/payments", None), 200, None)?;
-                idle_waiter.wait();
-                thread::sleep(WARM_UP);
             }
             RequestKind::FirstPayment | RequestKind::ReplayedPayment => {
                 client.expect(&payment::request(run, 0), 201, None)?;
-                idle_waiter.wait();
-                thread::sleep(WARM_UP);
             }
             RequestKind::Replay => client.expect(&request("/payments", Some(0)), 200, None)?,
             RequestKind::Conflict => {
                 other.send(&request(HELD_PATH, Some(0)))?;
                 upstream.wait_for(before + 1);
             }
+        }
+
+        if self.has_reuse {
+            idle_waiter.wait();
+            thread::sleep(WARM_UP);
         }
 
         let after_setup = upstream.request_count();
@@ -278,8 +279,8 @@ impl Workload {
     fn check_connections(self, upstream: &Upstream, requests: u32) -> Result<()> {
         let connections = upstream.connection_count();
         let is_expected = if self.has_reuse {
-            // A new connection would distort the count, except beside the parsing of a large body.
-            self.parses_large_body() || connections * 100 <= requests * 5
+            // A new connection would distort the count.
+            connections * 100 <= requests * 5
         } else {
             connections == upstream.request_count()
         };
