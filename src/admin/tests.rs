@@ -7,6 +7,7 @@ use http::{Method, Request};
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
 use oncegate_core::idempotency::record::codec::DecodeError;
+use test_support::isolation::in_child_process;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
@@ -310,49 +311,58 @@ fn settings_debug_redacts_token() {
 
 #[tokio::test]
 async fn pending_response_is_written_before_shutdown() {
-    let fixture = Fixture::new(Some("t"));
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-    let address = listener.local_addr().expect("an address");
+    // A child that another test is starting would keep the server's listener open.
+    in_child_process(async {
+        let fixture = Fixture::new(Some("t"));
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let address = listener.local_addr().expect("an address");
 
-    // The server stops as soon as the handler runs, which is before the response is written.
-    let admin = Arc::clone(&fixture.admin);
-    let stop = async move { admin.drain.notified().await };
-    let serving = tokio::spawn(Arc::clone(&fixture.admin).serve(listener, stop));
+        // The server stops as soon as the handler runs, which is before the response is written.
+        let admin = Arc::clone(&fixture.admin);
+        let stop = async move { admin.drain.notified().await };
+        let serving = tokio::spawn(Arc::clone(&fixture.admin).serve(listener, stop));
 
-    let request = "POST /drain HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer t\r\n\
-                   Content-Length: 2\r\n\r\n{}";
-    let mut client = connect_and_send(address, request).await;
-    let mut response = String::new();
-    client
-        .read_to_string(&mut response)
-        .await
-        .expect("response followed by EOF");
+        let request = "POST /drain HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer t\r\n\
+                       Content-Length: 2\r\n\r\n{}";
+        let mut client = connect_and_send(address, request).await;
+        let mut response = String::new();
+        client
+            .read_to_string(&mut response)
+            .await
+            .expect("response followed by EOF");
 
-    assert!(
-        response.starts_with("HTTP/1.1 202 Accepted\r\n"),
-        "{response}"
-    );
-    assert!(
-        response.ends_with("\r\n\r\n{\"draining\":true}\n"),
-        "{response}"
-    );
-    serving.await.expect("no panic");
-    assert!(TcpStream::connect(address).await.is_err());
+        assert!(
+            response.starts_with("HTTP/1.1 202 Accepted\r\n"),
+            "{response}"
+        );
+        assert!(
+            response.ends_with("\r\n\r\n{\"draining\":true}\n"),
+            "{response}"
+        );
+        serving.await.expect("no panic");
+        assert!(TcpStream::connect(address).await.is_err());
+    })
+    .await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn stalled_client_is_disconnected() {
-    let fixture = Fixture::new(None);
-    let address = fixture.listen().await;
+    // A child that another test is starting would delay the close, and a paused clock does not
+    // wait for it.
+    in_child_process(async {
+        let fixture = Fixture::new(None);
+        let address = fixture.listen().await;
 
-    let mut client = connect_and_send(address, "GET /livez HTTP/1.1\r\n").await;
-    let mut response = Vec::new();
-    let ended = timeout(Duration::from_secs(3), client.read_to_end(&mut response)).await;
+        let mut client = connect_and_send(address, "GET /livez HTTP/1.1\r\n").await;
+        let mut response = Vec::new();
+        let ended = timeout(Duration::from_secs(3), client.read_to_end(&mut response)).await;
 
-    assert!(
-        ended.is_ok(),
-        "connection should close after the header timeout"
-    );
+        assert!(
+            ended.is_ok(),
+            "connection should close after the header timeout"
+        );
+    })
+    .await;
 }
 
 #[tokio::test(start_paused = true)]

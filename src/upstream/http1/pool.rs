@@ -356,6 +356,7 @@ fn tokio_now() -> Instant {
 
 #[cfg(test)]
 mod tests {
+    use test_support::disconnect;
     use tokio::{
         io::{AsyncReadExt, AsyncWriteExt},
         net::UnixStream,
@@ -429,7 +430,7 @@ mod tests {
         let pool = pool(LOOPBACK);
         let watched = put(&pool, Instant::now()).await;
 
-        drop(watched);
+        disconnect::close(watched);
         sleep(IDLE_REUSE * 2).await;
         let resume_at = pool.state.lock().resume_at.unwrap();
 
@@ -478,7 +479,7 @@ mod tests {
         for &now in &times {
             // To stay within the open file limit, close the upstream's end and let the connection
             // task notice. The closed connection stays in the pool, because no sweep runs.
-            drop(put(&pool, now).await);
+            disconnect::close(put(&pool, now).await);
             sleep(Duration::from_millis(1)).await;
         }
 

@@ -366,6 +366,7 @@ fn advance_match(matched: usize, byte: u8) -> usize {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
+    use test_support::disconnect;
     use tokio::{
         io::{AsyncReadExt, AsyncWriteExt, BufWriter},
         net::UnixStream,
@@ -456,7 +457,7 @@ mod tests {
         let (tracker, mut socket, mut peer) = socket_pair();
         socket.write_all(b"POST / HTTP/1.1\r\n").await.unwrap();
         peer.write_all(b"response").await.unwrap();
-        drop(peer);
+        disconnect::close(peer);
 
         // The peer has closed, so these writes fail, but their errors are hidden.
         socket.write_all(b"\r\n").await.unwrap();
@@ -479,7 +480,7 @@ mod tests {
     #[tokio::test]
     async fn first_write_error_is_returned() {
         let (tracker, mut socket, peer) = socket_pair();
-        drop(peer);
+        disconnect::close(peer);
 
         let error = socket.write_all(b"POST / HTTP/1.1\r\n").await.unwrap_err();
 
@@ -498,7 +499,7 @@ mod tests {
         assert!(!readable.is_open_and_idle());
 
         let (closed, _socket, peer) = socket_pair();
-        drop(peer);
+        disconnect::close(peer);
         assert!(!closed.is_open_and_idle());
 
         let (dropped, socket, _peer) = socket_pair();
@@ -540,7 +541,7 @@ mod tests {
     #[tokio::test]
     async fn failed_flush_is_a_write_error() {
         let (local, peer) = UnixStream::pair().unwrap();
-        drop(peer);
+        disconnect::close(peer);
         let (tracker, mut socket) = WriteTracker::new(Box::new(BufWriter::new(local)));
         tracker.mark_body_ended();
 

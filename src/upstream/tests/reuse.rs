@@ -6,6 +6,7 @@ use std::{
 };
 
 use http_body::{Body, SizeHint};
+use test_support::disconnect;
 
 use super::*;
 use crate::BoxError;
@@ -283,7 +284,7 @@ async fn early_response_closes_connection() {
 async fn closed_pooled_connection_is_replaced() {
     let fixture = TcpFixture::with_reuse().await;
     let peer = fixture.add_pooled_connection().await;
-    drop(peer);
+    disconnect::close(peer.stream);
     // Let the connection task notice the close.
     poll_event_loop().await;
 

@@ -5,6 +5,7 @@
 
 use futures_util::{FutureExt, future::try_join_all};
 use parking_lot::Mutex;
+use test_support::disconnect;
 
 use super::*;
 use crate::BoxError;
@@ -150,7 +151,7 @@ async fn unrequested_upgrade_is_response_lost_and_closes() {
 async fn new_connection_closed_before_send_is_never_written() {
     let fixture = TcpFixture::new().await;
     let (connection, peer) = fixture.connect().await;
-    drop(peer);
+    disconnect::close(peer.stream);
 
     let error = expect_payment_error(connection).await;
 
@@ -167,7 +168,7 @@ async fn pooled_connection_closed_after_checkout_is_never_written() {
     let peer = fixture.add_pooled_connection().await;
     let connection = checkout_any(&fixture.upstream).await.unwrap();
     assert!(connection.is_reused());
-    drop(peer);
+    disconnect::close(peer.stream);
 
     let error = expect_payment_error(connection).await;
 

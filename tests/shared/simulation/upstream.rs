@@ -22,6 +22,7 @@ use super::{
     upstream_behavior::{Behavior, BehaviorMix, MAX_RESPONSE_BODY, Reaction},
 };
 use crate::support::{
+    disconnect,
     http1::{Address, Framing, Head, MessageReader, Socket},
     port::ReservedPort,
     sync::Watched,
@@ -205,7 +206,7 @@ impl RecordingUpstream {
                         shared: &shared,
                         reader: MessageReader::new(socket),
                     }
-                    .run(number);
+                    .run();
                     shared.connections.lock().unwrap().remove(&number);
                 });
             }
@@ -243,7 +244,7 @@ impl Drop for InFlightGuard<'_> {
 }
 
 impl Connection<'_> {
-    fn run(mut self, number: usize) {
+    fn run(mut self) {
         self.reader.skip_recording = true;
         // Pooled connections can stay idle for a long time.
         self.reader.socket().set_read_timeout(None);
@@ -266,10 +267,7 @@ impl Connection<'_> {
                 }
                 Next::Close => break,
                 Next::Reset => {
-                    // Drop the cloned handle first, because the reset is sent only when the last
-                    // handle closes.
-                    self.shared.connections.lock().unwrap().remove(&number);
-                    self.reader.socket().reset_on_close();
+                    disconnect::reset(self.reader.socket());
                     return;
                 }
             }

@@ -7,8 +7,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::http1::{
-    Address, DEADLINE, Framing, Head, Headers, MessageReader, ReadBody, Socket, values,
+use super::{
+    disconnect,
+    http1::{Address, DEADLINE, Framing, Head, Headers, MessageReader, ReadBody, Socket, values},
 };
 
 /// The default `Host` of test requests.
@@ -439,7 +440,7 @@ impl Client {
 
     /// Closes the connection with a TCP RST.
     pub fn reset(self) {
-        self.reader.socket().reset_on_close();
+        disconnect::reset(self.reader.socket());
     }
 
     /// Stops recording and returns the buffered bytes and the socket. Use this for very large
@@ -447,6 +448,12 @@ impl Client {
     pub fn raw_socket(&mut self) -> (Vec<u8>, &mut Socket) {
         self.reader.skip_recording = true;
         (self.reader.take_buffered(), self.reader.socket_mut())
+    }
+}
+
+impl Drop for Client {
+    fn drop(&mut self) {
+        disconnect::close(self.reader.socket());
     }
 }
 

@@ -106,13 +106,10 @@ impl Socket {
             Self::Tls(stream) => stream.tcp().shutdown(how),
         };
     }
+}
 
-    /// Makes the socket send RST instead of FIN when its last handle is dropped.
-    pub fn reset_on_close(&self) {
-        rustix::net::sockopt::set_socket_linger(self.fd(), Some(Duration::ZERO)).unwrap();
-    }
-
-    fn fd(&self) -> BorrowedFd<'_> {
+impl AsFd for Socket {
+    fn as_fd(&self) -> BorrowedFd<'_> {
         match self {
             Self::Tcp(stream) => stream.as_fd(),
             Self::Unix(stream) => stream.as_fd(),

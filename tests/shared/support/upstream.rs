@@ -19,6 +19,7 @@ use std::{
 use rustls::ServerConfig;
 
 use super::{
+    disconnect,
     http1::{Address, DEADLINE, Framing, Head, Headers, MessageReader, ReadBody, Socket},
     port::ReservedPort,
     sync::{Latch, Watched},
@@ -187,6 +188,7 @@ impl Upstream {
         *upstream.acceptor.lock().unwrap() = Some(std::thread::spawn(move || {
             while let Ok((stream, _)) = listener.accept() {
                 if shared.stopping.load(Ordering::SeqCst) {
+                    disconnect::stop_listening(listener);
                     return;
                 }
                 serve(&shared, Socket::Unix(stream));
@@ -203,6 +205,7 @@ impl Upstream {
         *upstream.acceptor.lock().unwrap() = Some(std::thread::spawn(move || {
             while let Ok((stream, _)) = listener.accept() {
                 if shared.stopping.load(Ordering::SeqCst) {
+                    disconnect::stop_listening(listener);
                     return;
                 }
                 stream.set_nodelay(true).unwrap();
@@ -260,9 +263,7 @@ impl Upstream {
         *self.acceptor.lock().unwrap() = Some(std::thread::spawn(move || {
             while let Ok((stream, _)) = listener.accept() {
                 if shared.stopping.load(Ordering::SeqCst) {
-                    // Closing is not enough: a process that another test is spawning may briefly
-                    // share the descriptor.
-                    let _ = rustix::net::shutdown(&listener, rustix::net::Shutdown::Read);
+                    disconnect::stop_listening(listener);
                     return;
                 }
                 stream.set_nodelay(true).unwrap();
@@ -448,9 +449,8 @@ fn serve(shared: &Arc<Shared>, socket: Socket) {
         let send_close_notify = exchange.request.method == CLOSE_NOTIFY;
         shared.log.update(|log| {
             let connection = &mut log.connections[index];
-            // Replace the cloned handle below: a RST is only sent when the last descriptor closes.
             if reset {
-                reader.socket().reset_on_close();
+                disconnect::reset(reader.socket());
             } else {
                 if send_close_notify {
                     reader.socket_mut().close_notify();

@@ -1,8 +1,9 @@
-//! Checks on the repository itself: documentation, example files and module layering.
+//! Checks on the repository itself: documentation, example files, module layering and test helpers.
 
 mod alert_commands;
 mod config_reference;
 mod deployment_files;
+mod disconnect;
 mod docs;
 mod example_configs;
 mod layering;

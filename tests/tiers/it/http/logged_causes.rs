@@ -546,8 +546,10 @@ fn client_that_closes_before_its_response_is_marked() {
     for ending in ["close", "reset", "half-close"] {
         let (upstream, latch) = Upstream::with_latch();
         let proxy = builder(&[&upstream]).start();
-        let client = Req::pay("k1").begin(proxy.address());
+        let mut client = Req::pay("k1").begin(proxy.address());
         latch.wait_for_waiters(1);
+        // A child that another test is starting can hold such a copy, which must not delay the end.
+        let _copy = client.raw_socket().1.try_clone();
 
         let mut reader = None;
         match ending {

@@ -1,10 +1,9 @@
 //! After an I/O error the store writes nothing more, still replays, and loses no acknowledged
 //! write.
 
-use std::{env, process};
-
 use oncegate_core::idempotency::protocol::decide::StoreFailure;
 use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
+use test_support::isolation::in_child_process;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::*;
@@ -14,33 +13,8 @@ const COMPLETED: u64 = 0;
 const CLAIMED: u64 = 1;
 const ABSENT: u64 = 2;
 
-/// Runs `test` in a child process, because its [`FileSizeLimit`] would affect other tests. The
-/// child is this program, started with the name of the calling test.
-async fn in_child_process(test: impl Future<Output = ()>) {
-    const IS_CHILD: &str = "ONCEGATE_TEST_CHILD";
-
-    if env::var_os(IS_CHILD).is_some() {
-        // With a handler, exceeding the limit fails the write instead of ending the process. tokio
-        // keeps the handler installed after its listener is dropped.
-        let file_too_large = SignalKind::from_raw(Signal::XFSZ.as_raw());
-        drop(signal(file_too_large).unwrap());
-        test.await;
-        return;
-    }
-
-    let test_name = thread::current().name().unwrap().to_owned();
-    let output = process::Command::new(env::current_exe().unwrap())
-        .args(["--exact", &test_name])
-        .env(IS_CHILD, "1")
-        .output()
-        .unwrap();
-
-    let stdout = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success(), "{stdout}");
-    assert!(stdout.contains("1 passed"), "{stdout}");
-}
-
-/// Makes every write beyond a file offset fail, until the guard is dropped.
+/// Makes every write beyond a file offset fail, until the guard is dropped. The limit would affect
+/// other tests, so a test that sets it uses [`in_child_process`].
 #[must_use]
 struct FileSizeLimit {
     previous: Rlimit,
@@ -48,6 +22,11 @@ struct FileSizeLimit {
 
 impl FileSizeLimit {
     fn set(bytes: u64) -> Self {
+        // With a handler, exceeding the limit fails the write instead of ending the process. tokio
+        // keeps the handler installed after its listener is dropped.
+        let file_too_large = SignalKind::from_raw(Signal::XFSZ.as_raw());
+        drop(signal(file_too_large).unwrap());
+
         let previous = getrlimit(Resource::Fsize);
         let lowered = Rlimit {
             current: Some(bytes),
