@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::support::{
     backend::Backend,
-    client::{Req, Response},
+    client::{Client, Req, Response},
     http1::DEADLINE,
     proxy::{ADMIN_TOKEN, Proxy, ProxyBuilder},
     upstream::{Exchange, Script, Upstream},
@@ -142,6 +142,30 @@ pub(crate) fn expect(response: &Response, expected: ExpectedResponse, context: &
 /// has expired.
 pub(crate) fn retry(proxy: &Proxy, request: &Req) -> Response {
     proxy.send_until_not(request, "in-progress")
+}
+
+/// Retries `request` until the failpoint `point` leaves it without a response. Every earlier retry
+/// must get `expected`.
+pub(crate) fn retry_until_unanswered(
+    proxy: &Proxy,
+    request: &Req,
+    expected: ExpectedResponse,
+    point: &str,
+) {
+    proxy.wait_until(&format!("the proxy reaches {point}"), || {
+        // The proxy may have crashed since its last response.
+        let Ok(socket) = proxy.address().connect() else {
+            return true;
+        };
+        let mut client = Client::from_socket(socket);
+        client.send(&request.bytes());
+
+        let Some(response) = client.try_response_to("POST") else {
+            return true;
+        };
+        expect(&response, expected, point);
+        false
+    });
 }
 
 /// Returns the response expected for the retry that follows one that got `expected`.

@@ -261,13 +261,7 @@ fn probe(backend: &Backend) {
         let mut proxy = probing().env("ONCEGATE_CRASH_AT", point).start();
         expect(&proxy.send(&request), LOST, "first attempt");
         // The outcome stays unknown until `settle` elapses. Then the proxy probes and crashes.
-        while let Some(response) = request.begin(proxy.address()).try_response_to("POST") {
-            expect(&response, UNKNOWN, point);
-            if !proxy.is_running() {
-                break;
-            }
-            std::thread::sleep(std::time::Duration::from_millis(20));
-        }
+        fixtures::retry_until_unanswered(&proxy, &request, UNKNOWN, point);
         expect_crash(&mut proxy, point);
         let mut expected = expected;
         if let Some(other) = &other {
@@ -405,13 +399,12 @@ fn crash_while_recording_lease_expiry() {
 
         // The second instance returns `in-progress` until the lease expires, then crashes while
         // recording the expiry.
-        while let Some(response) = request.begin(second.address()).try_response_to("POST") {
-            expect(&response, (409, "in-progress", "in-progress"), point);
-            if !second.is_running() {
-                break;
-            }
-            std::thread::sleep(std::time::Duration::from_millis(20));
-        }
+        fixtures::retry_until_unanswered(
+            &second,
+            &request,
+            (409, "in-progress", "in-progress"),
+            point,
+        );
         expect_crash(&mut second, point);
         check_retries(first, None, &upstream, &request, (point, UNKNOWN, 1));
     });

@@ -404,10 +404,12 @@ fn panic_while_recording_lease_expiry() {
         );
         fixtures::expect_crash(&mut crashed, "response-read");
 
-        while let Some(response) = request.begin(proxy.address()).try_response_to("POST") {
-            expect(&response, (409, "in-progress", "in-progress"), point);
-            std::thread::sleep(std::time::Duration::from_millis(20));
-        }
+        fixtures::retry_until_unanswered(
+            &proxy,
+            &request,
+            (409, "in-progress", "in-progress"),
+            point,
+        );
         proxy.wait_event("a task panicked");
         for _ in 0..2 {
             expect(&retry(&proxy, &request), UNKNOWN, point);
