@@ -30,3 +30,4 @@ mod tools;
 mod unread_body;
 mod uploads;
 mod vendor;
+mod without_keys;

@@ -73,18 +73,24 @@ def botocore_ec2(call):
 
 
 def urllib3_client(call):
+    """Sends no key if `key` is null."""
     import urllib3
 
+    statuses = call.get("retried_statuses", [409, 502, 503, 504])
     retries = urllib3.Retry(
-        total=2, backoff_factor=0.2, allowed_methods=None, status_forcelist=[409, 502, 503, 504], raise_on_status=False
+        total=2, backoff_factor=0.2, allowed_methods=None, status_forcelist=statuses, raise_on_status=False
     )
-    headers = {"Authorization": f"Bearer {call['token']}", "Idempotency-Key": call.get("key", str(uuid.uuid4()))}
+
+    headers = {"Authorization": f"Bearer {call['token']}"}
+    if key := call.get("key", str(uuid.uuid4())):
+        headers["Idempotency-Key"] = key
+
     body = {"amount": call["amount"]}
     response = urllib3.request("POST", call["url"] + "/payments", json=body, headers=headers, retries=retries)
     return response.json().get("id") or f"{response.status} {response.json()['error']['code']}"
 
 
-def curl(call):
+def curl(call, shell=("sh",)):
     """Runs the documented script, with shorter delays between attempts."""
     script = """
         curl() { command curl -q "$@"; }
@@ -92,7 +98,7 @@ def curl(call):
     """
     script += call["recipe"].replace("4200", str(call["amount"])).replace("https://api.example.com", call["url"])
     variables = {"TOKEN": call["token"], "KEY": call.get("key", str(uuid.uuid4()))}
-    result = subprocess.run(["sh", "-c", script], env=os.environ | variables, capture_output=True, check=False)
+    result = subprocess.run([*shell, "-c", script], env=os.environ | variables, capture_output=True, check=False)
 
     body = json.loads(result.stdout) if result.stdout.startswith(b"{") else {"error": {"code": "no JSON"}}
     summary = body["id"] if result.returncode == 0 else f"exit {result.returncode} {body['error']['code']}"
@@ -106,6 +112,7 @@ CLIENTS = {
     "botocore EC2": botocore_ec2,
     "urllib3": urllib3_client,
     "curl": curl,
+    "curl in a strict shell": functools.partial(curl, shell=("bash", "-euo", "pipefail")),
 }
 
 for line in sys.stdin:

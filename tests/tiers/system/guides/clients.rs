@@ -103,6 +103,40 @@ fn checkout_page_pays_once_in_chromium() {
 }
 
 #[test]
+fn client_without_a_key_orders_once_after_the_trial() {
+    let page = Page::guide("without-keys");
+
+    // The trial makes three payments, and the check two.
+    follow(&page, 5);
+    follow(&page.without("Choose what happens after an error"), 5);
+}
+
+#[test]
+fn order_without_a_key_is_refused_after_a_crash_until_its_record_is_released() {
+    let page = Page::guide("without-keys").without("Choose what happens after an error");
+    let after_crash = page.section("After a crash");
+    let [list, release] = &after_crash.blocks().collect::<Vec<_>>()[..] else {
+        panic!("the section should have two blocks");
+    };
+    let mut terminal = Terminal::open();
+    terminal.follow(&page);
+
+    // The order's ID adds the member with which the example API drops its response.
+    let order = r#"order alice 'A-3", "drop_response": "yes'"#;
+    terminal.expect(order, "HTTP/1.1 502 Bad Gateway");
+    terminal.expect(order, "HTTP/1.1 409 Conflict");
+    terminal.expect_payments(6);
+
+    let records = terminal.run(list.text);
+    let record = records.lines().find(|line| line.contains("A-3")).unwrap();
+    let (id, _) = record.split_once(' ').unwrap();
+    terminal.run(&release.text.replace("RECORD_ID", id));
+
+    terminal.expect(order, "HTTP/1.1 502 Bad Gateway");
+    terminal.expect_payments(7);
+}
+
+#[test]
 fn cancellation_blocks_only_the_delayed_payment() {
     let mut terminal = Terminal::with_own_oncegate();
     terminal.follow(&Page::guide("give-up"));
