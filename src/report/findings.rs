@@ -73,6 +73,7 @@ pub(super) enum Kind<'a> {
         has_hashes: bool,
     },
     SuspectedDuplicates(u64),
+    ReplayedOtherBody(u64),
     UndecidedRequests(u64),
     UnprotectedMethod(Vec<String>),
     ReferenceMissing(&'a str, FieldCount),
@@ -96,8 +97,10 @@ impl Kind<'_> {
                 (*count > 0).then_some(Error)
             }
             Self::Unresolved(count) => (*count > 0).then_some(Warning),
+            // A stranger can cause each of these, so none may fail the check.
             Self::UnparsableRequests(count)
             | Self::SuspectedDuplicates(count)
+            | Self::ReplayedOtherBody(count)
             | Self::UndecidedRequests(count) => (*count > 0).then_some(Note),
             Self::UnprotectedMethod(methods) => (!methods.is_empty()).then_some(Note),
             // A stranger can get doubtful responses, and must not fail the check with them.
@@ -210,6 +213,7 @@ impl Instance<'_> {
                 has_hashes: counts.shadow.repeated_hashes > 0,
             },
             Kind::SuspectedDuplicates(metrics.count(RouteEvent::SuspectedDuplicate)),
+            Kind::ReplayedOtherBody(metrics.count(RouteEvent::ReplayedOtherBody)),
             Kind::UndecidedRequests(metrics.count(RouteEvent::Undecided)),
             Kind::UnprotectedMethod(counts.unprotected_methods.0),
         ]);

@@ -336,7 +336,7 @@ impl ProblemType {
     fn hint(self) -> Option<&'static str> {
         Some(match self {
             Self::KeyReused => "same key, different request",
-            Self::KeyMissing => "key.required; for a browser's form, see docs/guides/html-forms.md",
+            Self::KeyMissing => "key.required; see docs/guides/without-keys.md",
             Self::CallerUnknown => "no credential listed in `scope`, or an invalid token",
             Self::CallerChanged => "key first used with a different credential or tenant header",
             Self::OutcomeUnknown => "the original may or may not have executed",

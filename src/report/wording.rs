@@ -170,6 +170,9 @@ impl Kind<'_> {
                 count,
                 "may have executed again with the same key, under another credential",
             ),
+            Self::ReplayedOtherBody(count) => {
+                requests(count, "got a replay although the body differed")
+            }
             Self::UndecidedRequests(count) => requests(
                 count,
                 "without a key had a `when` field that could not be read",
@@ -223,13 +226,19 @@ impl Kind<'_> {
             Self::Risk(risk) => risk.remedy(),
             Self::ShadowDuplicates { has_hashes, .. } if *has_hashes => {
                 "identical requests may also be two intended orders, of which enforcing would make \
-                 one; check the API first (docs/guides/html-forms.md)"
+                 one; check the API first (docs/guides/without-keys.md, or for a form \
+                 docs/guides/html-forms.md)"
             }
             Self::ShadowDuplicates { .. } => {
-                "check the API for duplicates, and set mode = 'enforce' \
+                "check in the API whether these were repeats, or separate operations that share a \
+                 key, which enforcing would drop; if they were repeats, set mode = 'enforce' \
                  (docs/guides/shadow-rollout.md)"
             }
             Self::SuspectedDuplicates(_) => DUPLICATE_REMEDY,
+            Self::ReplayedOtherBody(_) => {
+                "if these were other events with the same key, they were lost; look for them in \
+                 the sender's log, and see docs/troubleshooting.md#webhook-events-are-missing"
+            }
             Self::UndecidedRequests(_) => {
                 "these were forwarded unprotected; with a key, an enforcing route would reject them"
             }
@@ -345,7 +354,8 @@ fn is_general(fault: Fault) -> bool {
 fn fault_remedy(fault: Fault) -> &'static str {
     match fault {
         Fault::KeyMissing => {
-            "have them send a key where `key.sources` reads it (docs/guides/write-a-client.md)"
+            "have them send a key where `key.sources` reads it (docs/guides/write-a-client.md); if \
+             they cannot, see docs/guides/without-keys.md"
         }
         Fault::KeyReused => {
             "have them make one key for each operation, and repeat its request unchanged"
@@ -401,8 +411,8 @@ fn fault_remedy(fault: Fault) -> &'static str {
         }
         Fault::ApiSlow => "find out what the API waits for, such as its database",
         Fault::StoredServerError(_) => {
-            "see the API's log; retries get the same error until you clear the records that \
-             `oncegate keys list --state completed --status 5xx` shows \
+            "see the API's log; a retry gets the same error until its record expires or you clear \
+             it; `oncegate keys list --state completed --status 5xx` shows the records \
              (docs/guides/unknown-outcomes.md)"
         }
         Fault::ResponseLost | Fault::ServerError(_) => "see the API's log",

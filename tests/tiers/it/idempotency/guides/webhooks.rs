@@ -11,10 +11,12 @@ use sha2::Sha256;
 
 use crate::support::{
     client::Req,
-    keys::expect_success,
+    keys::{expect_success, run_shell},
     metrics::Scrape,
+    page::Page,
     proxy::{Proxy, run_cli},
     repo::{code_blocks, read_repo_file},
+    report,
     scripts::execute_and_disconnect,
     shadow::{PAY, send_and_count, shadow_stats},
     sync::Latch,
@@ -727,7 +729,7 @@ fn combined_key_needs_every_field_and_keeps_them_apart() {
 }
 
 #[test]
-fn event_that_is_dropped_by_an_ambiguous_key_is_counted() {
+fn event_that_is_dropped_by_an_ambiguous_key_is_counted_and_noted() {
     let upstream = Upstream::payments();
     let route =
         recipe("paypal").replace(r#"["form:txn_id", "form:payment_status"]"#, "'form:txn_id'");
@@ -751,6 +753,12 @@ fn event_that_is_dropped_by_an_ambiguous_key_is_counted() {
         );
     }
     assert_eq!(upstream.executions_total(), 1);
+
+    let notes = report::wait_for_findings(&proxy, &["note replayed-other-body"]);
+    assert_eq!(notes[0]["routes"], json!(["paypal-webhooks"]));
+    let text = report::report(&proxy, &["--check"]);
+    assert!(text.contains("1 request got a replay although"), "{text}");
+    assert!(text.contains("they were lost"), "{text}");
 }
 
 #[test]
@@ -782,28 +790,121 @@ fn batch_recipe_loses_no_event() {
     assert_eq!(handled, batches.map(str::as_bytes));
 }
 
+/// The header with which Asana's handshake sends its secret.
+const HOOK_SECRET: &str = "x-hook-secret";
+
+fn handshake_handler() -> Upstream {
+    Upstream::start(Script::on_request(|exchange| {
+        let secret = exchange.request.header(HOOK_SECRET).unwrap_or("none");
+        let secret = secret.to_owned();
+        exchange.execute();
+        exchange.respond(200, &[(HOOK_SECRET, &secret)], b"");
+    }))
+}
+
 #[test]
 fn batch_recipe_does_not_replay_the_secret_of_a_handshake_to_a_stranger() {
-    const HEADER: &str = "x-hook-secret";
-    let upstream = Upstream::start(Script::on_request(|exchange| {
-        let secret = exchange.request.header(HEADER).unwrap_or("none").to_owned();
-        exchange.execute();
-        exchange.respond(200, &[(HEADER, &secret)], b"");
-    }));
+    let upstream = handshake_handler();
     let proxy = Proxy::builder(&upstream).route(&recipe("batch")).start();
     let empty = || Req::new("POST", "/webhooks/batch");
 
     for (request, status, echoed) in [
-        (empty().header(HEADER, "real"), "executed", "real"),
+        (empty().header(HOOK_SECRET, "real"), "executed", "real"),
         (empty(), "executed", "none"),
-        (empty().header(HEADER, "guess"), "executed", "guess"),
-        (empty().header(HEADER, "real"), "replayed", "real"),
+        (empty().header(HOOK_SECRET, "guess"), "executed", "guess"),
+        (empty().header(HOOK_SECRET, "real"), "replayed", "real"),
     ] {
         let response = proxy.send(&request);
-        assert_eq!(response.header(HEADER), Some(echoed));
+        assert_eq!(response.header(HOOK_SECRET), Some(echoed));
         response.assert_marked(200, status);
     }
     assert_eq!(upstream.executions_total(), 3);
+}
+
+fn other_delivery(id: &str, event_type: &str, body: &str) -> Req {
+    Req::post("/webhooks/other")
+        .header("X-Event-Id", id)
+        .header("X-Event-Type", event_type)
+        .body(body)
+}
+
+#[test]
+fn other_senders_event_is_a_repeat_only_if_its_id_type_and_body_are_unchanged() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).route(&recipe("other")).start();
+    let events = [
+        other_delivery("1", "created", r#"{"order": 1}"#),
+        other_delivery("1", "created", r#"{"order": 2}"#),
+        other_delivery("1", "updated", r#"{"order": 1}"#),
+        other_delivery("2", "created", r#"{"order": 1}"#),
+    ];
+
+    for (signature, status) in [("first", "executed"), ("second", "replayed")] {
+        for event in &events {
+            let delivery = event.clone().header("X-Signature", signature);
+            proxy.send(&delivery).assert_marked(201, status);
+        }
+    }
+    assert_eq!(upstream.executions_total(), 4);
+}
+
+#[test]
+fn other_recipe_does_not_replay_the_secret_of_a_handshake_to_a_stranger() {
+    let upstream = handshake_handler();
+    let proxy = Proxy::builder(&upstream).route(&recipe("other")).start();
+    let empty = || Req::new("POST", "/webhooks/other");
+
+    let handshake = proxy.send(&empty().header(HOOK_SECRET, "real"));
+    let stranger = proxy.send(&empty());
+
+    assert_eq!(handshake.header(HOOK_SECRET), Some("real"));
+    assert_eq!(stranger.header(HOOK_SECRET), Some("none"));
+    assert_eq!(upstream.executions_total(), 2);
+}
+
+#[test]
+fn other_recipe_with_an_id_in_the_body_refuses_another_format() {
+    let upstream = Upstream::payments();
+    let route = recipe("other")
+        .replace(r#", "header:X-Event-Type""#, "")
+        .replace("header:X-Event-Id", "json:/id");
+    let proxy = Proxy::builder(&upstream).route(&route).start();
+
+    proxy.send(&event("/webhooks/other")).assert_executed(201);
+    proxy.send(&event("/webhooks/other")).assert_replayed(201);
+    proxy
+        .send(&form("other", "id=evt_1"))
+        .assert_problem(400, "request-invalid", "not-executed");
+    assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
+fn other_senders_event_runs_again_after_the_printed_release() {
+    let section = Page::guide("webhooks").section("A sender that is not listed");
+    let [settings, commands] = &section.blocks().collect::<Vec<_>>()[..] else {
+        panic!("the section should have two blocks");
+    };
+    let (list, release) = commands.text.split_once('\n').unwrap();
+
+    let upstream = Upstream::payments();
+    let route = recipe("other");
+    let unedited = route.lines().filter(|line| !line.contains("X-Event-Id"));
+    let route = Vec::from_iter(unedited.chain([settings.text])).join("\n");
+    let proxy = Proxy::builder(&upstream).route(&route).start();
+
+    let delivery = event("/webhooks/other")
+        .header("X-WC-Webhook-Delivery-ID", "delivery-1")
+        .header("X-WC-Webhook-Topic", "order.created")
+        .header("X-WC-Webhook-Source", "https://shop.example/");
+    proxy.send(&delivery).assert_executed(201);
+    proxy.send(&delivery).assert_replayed(201);
+
+    let records = expect_success(run_shell(&proxy, &list.replace("EVENT_ID", "delivery-1")));
+    let (id, _) = records.lines().last().unwrap().split_once(' ').unwrap();
+    expect_success(run_shell(&proxy, &release.replace("RECORD_ID", id)));
+
+    proxy.send(&delivery).assert_executed(201);
+    assert_eq!(upstream.executions_total(), 2);
 }
 
 #[test]

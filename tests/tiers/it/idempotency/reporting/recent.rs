@@ -213,6 +213,7 @@ fn repeated_hash_in_shadow_mode_may_be_two_intended_orders() {
         for caveat in [
             "twice, or two intended orders",
             "may also be two intended orders",
+            "docs/guides/without-keys.md",
         ] {
             assert_eq!(text.contains(caveat), is_hash, "{text}");
         }

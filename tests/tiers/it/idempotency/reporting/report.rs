@@ -153,6 +153,40 @@ fn server_errors_and_their_replays_are_a_warning_that_passes_the_check() {
 }
 
 #[test]
+fn remedy_for_a_stored_error_says_that_its_record_expires() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        exchange.execute();
+        exchange.respond(500, &[], b"");
+    }));
+    let proxy = Proxy::builder(&upstream)
+        .route("name = 'pay'\npath = '/pay'\nkey = { sources = ['request-hash'], window = '1s' }")
+        .start();
+    let order = Req::post("/pay").auth("a");
+
+    proxy.send(&order).assert_executed(500);
+    let findings = wait_for_findings(&proxy, &["warning api stored-server-error"]);
+    let remedy = findings[0]["remedy"].as_str().unwrap();
+    assert!(remedy.contains("until its record expires"), "{remedy}");
+
+    proxy.wait_until("the record has expired", || !proxy.send(&order).is_replay());
+    assert_eq!(upstream.executions_total(), 2);
+}
+
+#[test]
+fn missing_key_leads_to_the_guide_for_such_clients_in_both_modes() {
+    for mode in ["shadow", "enforce"] {
+        let upstream = Upstream::payments();
+        let route = format!("name = 'pay'\npath = '/pay'\nmode = '{mode}'\nkey.required = true");
+        let proxy = Proxy::builder(&upstream).route(&route).start();
+
+        proxy.wait_until("the report links to the guide", || {
+            proxy.send(&Req::post("/pay").auth("a"));
+            report::report(&proxy, &[]).contains("docs/guides/without-keys.md")
+        });
+    }
+}
+
+#[test]
 fn response_that_arrives_after_the_timeout_is_counted_once() {
     for (status, total) in [
         (201, "10 executed"),
@@ -326,7 +360,12 @@ fn shadow_duplicates_are_an_error_until_the_route_enforces() {
     proxy.expect_no_problem();
 
     send_and_count(&proxy, &Req::pay("k"));
-    assert_eq!(failing_kinds(&route(&proxy, "pay")), ["shadow-duplicates"]);
+    let pay = route(&proxy, "pay");
+    assert_eq!(failing_kinds(&pay), ["shadow-duplicates"]);
+
+    let remedy = pay["findings"][0]["remedy"].as_str().unwrap();
+    let (question, _) = remedy.split_once("set mode = 'enforce'").unwrap();
+    assert!(question.contains("separate operations"), "{remedy}");
 
     proxy
         .reload(&Proxy::builder(&upstream).route(&PAY.replace("shadow", "enforce")))
