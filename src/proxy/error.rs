@@ -6,7 +6,8 @@ use http::{HeaderMap, StatusCode, request::Parts};
 use oncegate_core::{
     idempotency::{
         HeaderList, NotStored, Overload, Policy, Rejection, UnknownReason, WallMillis,
-        policy::OnUnknown, protocol::rejection::retry_after,
+        policy::{KeyRules, OnUnknown},
+        protocol::rejection::retry_after,
     },
     routes::Route,
 };
@@ -189,7 +190,7 @@ impl ProxyError {
             }
             Self::StillRunning => still_running(policy),
             Self::NoResponse(NoAnswer { reason, cause }) => {
-                no_response(*reason, &policy.unknown).with_cause(*cause)
+                no_response(*reason, &policy.unknown, &policy.key).with_cause(*cause)
             }
             Self::ResponseTruncated {
                 original_status,
@@ -238,7 +239,11 @@ fn still_running(policy: &Policy) -> Problem {
         .with_retry_after(retry_after(policy.response_timeout))
 }
 
-pub(super) fn no_response(reason: UnknownReason, on_unknown: &OnUnknown) -> Problem {
+pub(super) fn no_response(
+    reason: UnknownReason,
+    on_unknown: &OnUnknown,
+    key: &KeyRules,
+) -> Problem {
     let (status, cause) = match reason {
         UnknownReason::UpstreamTimeout | UnknownReason::Shutdown => (
             StatusCode::GATEWAY_TIMEOUT,
@@ -252,7 +257,7 @@ pub(super) fn no_response(reason: UnknownReason, on_unknown: &OnUnknown) -> Prob
             "The request was sent to the upstream server, but no response was received",
         ),
     };
-    let on_retry = detail::retry_behavior(on_unknown);
+    let on_retry = detail::retry_behavior(on_unknown, key);
     let detail = format!("{cause}. The operation may or may not have been executed. {on_retry}.");
 
     Problem::new(ProblemType::OutcomeUnknown, detail)

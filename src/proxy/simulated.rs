@@ -1,7 +1,10 @@
 //! The answers about an unknown outcome with the default settings, for `oncegate drill`.
 
 use http::{HeaderMap, Response};
-use oncegate_core::idempotency::{RecordId, UnknownReason, policy::OnUnknown};
+use oncegate_core::idempotency::{
+    RecordId, UnknownReason,
+    policy::{KeyRules, OnUnknown},
+};
 
 use super::{
     body::Body,
@@ -15,6 +18,7 @@ pub(crate) fn unanswered_request() -> Response<Body> {
     respond(error::no_response(
         UnknownReason::UpstreamTimeout,
         &OnUnknown::Hold,
+        &KeyRules::default(),
     ))
 }
 
@@ -22,6 +26,7 @@ pub(crate) fn unanswered_request() -> Response<Body> {
 pub(crate) fn held_retry() -> Response<Body> {
     respond(Problem::outcome_unknown(
         &OnUnknown::Hold,
+        &KeyRules::default(),
         Some(timestamp::now()),
     ))
 }

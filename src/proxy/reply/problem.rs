@@ -13,7 +13,7 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
 use oncegate_core::idempotency::{
     HeaderList, Overload, Policy, RecordId, Rejection, TokenRejection, WallMillis,
-    policy::OnUnknown,
+    policy::{KeyRules, OnUnknown},
     protocol::rejection::{SdkError, retry_after},
 };
 use serde_json::{Map, Value, json};
@@ -229,7 +229,8 @@ impl Problem {
                     .with_retry_after(retry_after(running_time))
             }
             Rejection::OutcomeUnknown { since } => {
-                Self::outcome_unknown(&policy.unknown, *since).with_status(policy.conflict_status)
+                Self::outcome_unknown(&policy.unknown, &policy.key, *since)
+                    .with_status(policy.conflict_status)
             }
             Rejection::ResponseNotStored { original_status } => {
                 let detail = detail::response_not_stored(policy);
@@ -266,8 +267,12 @@ impl Problem {
     }
 
     /// Returns the 409 for a retry of an operation whose outcome is unknown.
-    pub(crate) fn outcome_unknown(on_unknown: &OnUnknown, since: Option<WallMillis>) -> Self {
-        let detail = detail::outcome_unknown(on_unknown, since);
+    pub(crate) fn outcome_unknown(
+        on_unknown: &OnUnknown,
+        key: &KeyRules,
+        since: Option<WallMillis>,
+    ) -> Self {
+        let detail = detail::outcome_unknown(on_unknown, key, since);
         let member = since.map(|time| json!(rfc3339_seconds(time)));
         Self::new(ProblemType::OutcomeUnknown, detail)
             .with_idempotency_status(IdempotencyStatus::Unknown)

@@ -83,6 +83,11 @@ impl KeyRules {
     pub fn has_request_hash(&self) -> bool {
         self.sources.contains(&KeySource::RequestHash)
     }
+
+    /// Returns whether every request is identified by its hash, so that clients have no key.
+    pub fn has_only_request_hash(&self) -> bool {
+        self.sources == [KeySource::RequestHash]
+    }
 }
 
 /// A regular expression that must match the whole key.

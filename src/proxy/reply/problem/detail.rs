@@ -8,7 +8,7 @@ use oncegate_core::idempotency::{
         caller::{compared_headers, is_credential_header},
         key::KeyError,
     },
-    policy::{Anonymous, OnUnknown, ScopeSource},
+    policy::{Anonymous, KeyRules, OnUnknown, ScopeSource},
     protocol::rejection::CancelRejection,
 };
 
@@ -111,7 +111,18 @@ pub(super) fn key_invalid(policy: &Policy, error: KeyError) -> String {
 }
 
 /// Describes how the route handles a retry after an unknown outcome.
-pub(crate) fn retry_behavior(on_unknown: &OnUnknown) -> &'static str {
+pub(crate) fn retry_behavior(on_unknown: &OnUnknown, key: &KeyRules) -> &'static str {
+    if key.has_only_request_hash() {
+        return match on_unknown {
+            OnUnknown::Hold => {
+                "An identical request is refused only for a time, so check the result through the \
+                 API before sending it again"
+            }
+            OnUnknown::Retry => "An identical request will execute it again",
+            OnUnknown::Probe(_) => "An identical request will first check whether it was executed",
+        };
+    }
+
     match on_unknown {
         OnUnknown::Hold => {
             "A retry with the same idempotency key will not execute it again; check the result \
@@ -126,7 +137,25 @@ pub(crate) fn retry_behavior(on_unknown: &OnUnknown) -> &'static str {
 
 /// `since` is the time that the problem reports for the unknown outcome. It is `None` if the record
 /// is unreadable, in which case no probe can resolve it.
-pub(super) fn outcome_unknown(on_unknown: &OnUnknown, since: Option<WallMillis>) -> &'static str {
+pub(super) fn outcome_unknown(
+    on_unknown: &OnUnknown,
+    key: &KeyRules,
+    since: Option<WallMillis>,
+) -> &'static str {
+    if key.has_only_request_hash() {
+        return match (on_unknown, since) {
+            (OnUnknown::Probe(_), Some(_)) => {
+                "An earlier, identical request may or may not have been executed, and the upstream \
+                 server could not confirm the result yet. Retry later with the same request."
+            }
+            (OnUnknown::Hold | OnUnknown::Retry, _) | (OnUnknown::Probe(_), None) => {
+                "An earlier, identical request may or may not have been executed. This request was \
+                 not executed, but it is refused only for a time. Check the result through the API \
+                 before sending it again."
+            }
+        };
+    }
+
     match (on_unknown, since) {
         (OnUnknown::Probe(_), Some(_)) => {
             "An earlier request with this idempotency key may or may not have been executed, and \

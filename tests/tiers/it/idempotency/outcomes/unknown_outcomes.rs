@@ -3,6 +3,7 @@
 use crate::support::{
     client::Req,
     proxy::Proxy,
+    scripts::execute_and_disconnect,
     upstream::{Script, Upstream},
 };
 
@@ -60,4 +61,37 @@ fn unknown_outcome_response_has_a_timestamp() {
         !held.has_header("retry-after"),
         "retrying later does not resolve an unknown outcome"
     );
+}
+
+#[test]
+fn problems_speak_of_a_key_unless_the_route_reads_none() {
+    for (sources, subject, other_subject) in [
+        ("'request-hash'", "identical request", "key"),
+        ("'header:Idempotency-Key'", "key", "identical"),
+        (
+            "'header:Idempotency-Key', 'request-hash'",
+            "key",
+            "identical",
+        ),
+    ] {
+        for (unknown, statuses) in [("hold", [502, 409]), ("retry", [502, 502])] {
+            let upstream = Upstream::start(execute_and_disconnect());
+            let settings = format!("key.sources = [{sources}]\nunknown = '{unknown}'");
+            let proxy = Proxy::builder(&upstream)
+                .route(&format!("name = 'pay'\npath = '/pay'\n{settings}"))
+                .start();
+
+            for status in statuses {
+                let response = proxy.send(&Req::pay("k1"));
+                response.assert_problem(status, "outcome-unknown", "unknown");
+
+                let detail = response.json()["detail"].to_string();
+                assert!(detail.contains(subject), "{detail}");
+                assert!(!detail.contains(other_subject), "{detail}");
+
+                let is_held_hash = subject != "key" && unknown == "hold";
+                assert_eq!(detail.contains("only for a time"), is_held_hash, "{detail}");
+            }
+        }
+    }
 }
