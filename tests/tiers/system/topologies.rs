@@ -5,9 +5,11 @@ mod cluster_interrupted_migration;
 mod cluster_monitoring;
 mod cluster_slot_reassignment;
 mod maxclients;
+mod protected_mode;
 mod replicas;
 mod sentinel;
 mod tls;
+mod tls_proxy;
 
 use std::{
     sync::{
@@ -23,6 +25,7 @@ use crate::support::{
     http1::DEADLINE,
     proxy::{Proxy, ProxyBuilder},
     redis::RedisServer,
+    tls::TestCa,
     upstream::Upstream,
 };
 
@@ -40,6 +43,21 @@ fn long_lease_proxy_on(url: &str, upstream: &Upstream) -> ProxyBuilder {
         .store(url)
         .set("store", "timeout = \"1s\"")
         .defaults("lease = \"30s\"")
+}
+
+/// Verifies the store's certificate with `authority`.
+fn trusting(builder: ProxyBuilder, authority: &TestCa) -> ProxyBuilder {
+    builder.set("store", &format!("tls.ca = {:?}", authority.path("ca.crt")))
+}
+
+/// Checks that a payment is neither executed nor bypassed, however often it is retried.
+fn expect_20_refusals(proxy: &Proxy, upstream: &Upstream) {
+    for _ in 0..20 {
+        proxy
+            .send(&Req::pay("k1"))
+            .assert_problem(503, "store-unavailable", "not-executed");
+    }
+    assert_eq!(upstream.executions_total(), 0);
 }
 
 const CLIENTS: usize = 4;

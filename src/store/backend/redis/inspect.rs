@@ -11,7 +11,7 @@ use self::node::{NodeInspector, Role};
 use super::{
     conn::{
         connect::{ConnectOptions, Drivers, open, query},
-        errors::TopologyKind,
+        errors::{self, TopologyKind},
     },
     preflight::{self, NodeError},
     router::{
@@ -141,7 +141,7 @@ async fn inspect_sentinels(address: &SentinelAddress, options: ConnectOptions) -
     let mut unreachable = Vec::new();
     for (endpoint, reply) in &replies {
         if let Err(error) = reply {
-            unreachable.push(format!("{endpoint}: {error}"));
+            unreachable.push(format!("{endpoint}: {}", errors::describe(error)));
         }
     }
 
@@ -237,17 +237,19 @@ async fn inspect_cluster(seeds: &[(String, u16)], options: ConnectOptions) -> Di
 }
 
 /// Returns the first valid *view*, which is the cluster's topology as one seed reports it. Returns
-/// the last error if there is none.
+/// the most actionable error if there is none.
 fn first_view(
     replies: Vec<(RedisEndpoint, PeerReply)>,
     options: &ConnectOptions,
 ) -> Result<ClusterView, NodeError> {
-    let mut last_error = NodeError::Unreachable("store.url lists no nodes".to_owned());
+    let mut errors = Vec::new();
     for (seed, reply) in replies {
         match cluster::parse_view(&seed, reply, options) {
             Ok(view) => return Ok(view),
-            Err(error) => last_error = error,
+            Err(error) => errors.push(error),
         }
     }
-    Err(last_error)
+
+    let error = errors.into_iter().min_by_key(NodeError::rank);
+    Err(error.unwrap_or_else(|| NodeError::Unreachable("store.url lists no nodes".to_owned())))
 }

@@ -139,7 +139,7 @@ pub(crate) fn classify_error(error: &RedisError, options: &ConnectOptions) -> No
         return NodeError::Unusable(format!("{}: {symptom}", errors::NOT_REDIS).into());
     }
 
-    let refusal = errors::to_refusal(error).unwrap_or_else(|| error.to_string().into());
+    let refusal = errors::to_refusal(error).unwrap_or_else(|| errors::describe(error).into());
     if error.code() == Some("NOPERM") {
         missing_permission(&refusal, options)
     } else if errors::is_misconfiguration(error) {

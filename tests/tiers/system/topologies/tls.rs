@@ -2,7 +2,7 @@
 //! messages.
 
 use super::*;
-use crate::support::{redis_topology::wait_for, tls::TestCa, upstream::refused_port};
+use crate::support::{redis_topology::wait_for, upstream::refused_port};
 
 /// Starts Redis with a certificate for `name`. Returns the server and its TLS URL.
 fn start_tls_redis(authority: &TestCa, name: &str, auth_clients: &str) -> (RedisServer, String) {
@@ -145,7 +145,7 @@ fn missing_ca_file_is_a_config_error() {
 
 /// Returns the configuration lines that serve TLS on `port`, with a certificate that `authority`
 /// has issued.
-fn tls_lines(authority: &TestCa, port: u16) -> String {
+pub(super) fn tls_lines(authority: &TestCa, port: u16) -> String {
     let [cert, key, ca] = ["server.crt", "server.key", "ca.crt"].map(|file| authority.path(file));
     format!(
         "tls-port {port}\ntls-cert-file {cert:?}\ntls-key-file {key:?}\ntls-ca-cert-file {ca:?}\n\

@@ -37,12 +37,12 @@ const PIPELINE_BUFFER_SIZE: usize = 1024;
 /// out is not delivered when a network partition heals.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The most bytes to read of a one-line reply that is read without the `redis` crate.
-const MAX_LINE_LEN: u64 = 512;
+/// The most bytes to read of a one-line reply that is read without the `redis` crate. The error for
+/// protected mode has over 1,000.
+const MAX_LINE_LEN: u64 = 4096;
 
-/// How long [`first_reply`] listens before it sends a command. If Redis closes a socket with an
-/// unread command, the TCP reset can discard its error. The wait is short, because the search for a
-/// new primary includes it.
+/// How long [`first_reply`] listens at first. The wait is short, because the search for a new
+/// primary includes it.
 const REJECTION_WAIT: Duration = Duration::from_millis(10);
 
 /// How to connect to any node, and what to require of it.
@@ -177,7 +177,10 @@ async fn open_as(
     options: &ConnectOptions,
     drivers: &mut Drivers,
 ) -> Result<MultiplexedConnection, RedisError> {
-    let stream = dial(endpoint, options).await?;
+    let mut stream = dial(endpoint, options).await?;
+    if options.tls.is_some() {
+        with_timeout(options.timeout, confirm_tls_accepted(&mut stream)).await?;
+    }
 
     let mut info = RedisConnectionInfo::default().set_skip_set_lib_name();
     if let Some(username) = &credentials.username {
@@ -204,6 +207,7 @@ trait Socket: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket for S {}
 
+/// Opens a socket and completes any TLS handshake. Sends no command.
 async fn dial(
     endpoint: &RedisEndpoint,
     options: &ConnectOptions,
@@ -225,12 +229,8 @@ async fn dial(
         return Ok(Box::new(stream));
     };
 
-    let handshake = async {
-        // The empty list offers no application protocol (ALPN).
-        let mut encrypted = tls.connect(host, stream, &[]).await?;
-        confirm_tls_accepted(&mut encrypted).await?;
-        io::Result::Ok(encrypted)
-    };
+    // The empty list offers no application protocol (ALPN).
+    let handshake = tls.connect(host, stream, &[]);
     // The handshake needs extra time for its round trips and cryptography.
     let encrypted = with_timeout(options.timeout * 4, handshake).await?;
     Ok(Box::new(encrypted))
@@ -267,8 +267,9 @@ async fn confirm_tls_accepted(
     // A failed write is reported only after the read, because a TLS alert has the real cause.
     let sent = send_ping(stream).await;
 
-    // The reply is discarded, because both `PONG` and `NOAUTH` show that the TLS session works. It
-    // is read without a buffer, so that nothing after its line is taken from the stream.
+    // Any reply shows that the TLS session works. After a rejection the server closes the
+    // connection, and `explain_drop` finds the cause. The reply is read without a buffer, so that
+    // nothing after its line is taken from the stream.
     for _ in 0..MAX_LINE_LEN {
         let mut byte = [0];
         let read_len = stream.read(&mut byte).await?;
@@ -323,7 +324,25 @@ pub(crate) async fn explain_drop(
 
 /// Returns the error with which the server rejects a new connection, or else its reply to `PING`.
 /// The `redis` crate can lose that error, because it answers no command.
+///
+/// If Redis closes a socket with an unread command, it sends a TCP reset, after which a proxy such
+/// as stunnel discards the error. This function therefore listens before it sends anything.
 async fn first_reply(
+    endpoint: &RedisEndpoint,
+    options: &ConnectOptions,
+) -> Result<Value, RedisError> {
+    match listen_then_ping(REJECTION_WAIT, endpoint, options).await {
+        // A busy server may have rejected the connection only after the `PING` had arrived.
+        Err(error) if was_dropped(&error) => {
+            listen_then_ping(options.timeout / 2, endpoint, options).await
+        }
+        reply => reply,
+    }
+}
+
+/// Returns the first line on a new connection. Sends `PING` if none has begun within `wait`.
+async fn listen_then_ping(
+    wait: Duration,
     endpoint: &RedisEndpoint,
     options: &ConnectOptions,
 ) -> Result<Value, RedisError> {
@@ -331,7 +350,7 @@ async fn first_reply(
     let mut line = Vec::new();
 
     let exchange = async {
-        let is_silent = timeout(REJECTION_WAIT, socket.fill_buf()).await.is_err();
+        let is_silent = timeout(wait, socket.fill_buf()).await.is_err();
         if is_silent {
             // A rejection may still be readable after a failed write.
             let _ = send_ping(&mut socket).await;

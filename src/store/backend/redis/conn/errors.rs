@@ -255,6 +255,13 @@ fn remedy_for_detail(detail: &str) -> Option<&'static str> {
     Some(remedy)
 }
 
+/// Returns the text of `error` without the name of its kind, such as ` - Client`, which the `redis`
+/// crate adds and which means nothing to an operator.
+pub(crate) fn describe(error: &RedisError) -> String {
+    let kind = format!(" - {:?}", error.kind());
+    error.to_string().replacen(&kind, "", 1)
+}
+
 /// Returns whether the server accepted the connection and then closed it.
 pub(crate) fn was_dropped(error: &RedisError) -> bool {
     error.is_connection_dropped() && !error.is_connection_refusal()

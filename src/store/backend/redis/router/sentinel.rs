@@ -252,7 +252,7 @@ fn classify_error(error: &RedisError) -> NodeError {
             return NodeError::NotReady(Refusal::new(RefusalCause::TooManyConnections, text));
         }
         None if error.kind() == ErrorKind::Client => {
-            return NodeError::NotReady(error.to_string().into());
+            return NodeError::NotReady(errors::describe(error).into());
         }
         Some("DENIED") => {
             "the Sentinel is in protected mode: set a password or `protected-mode no` in its \
@@ -262,7 +262,7 @@ fn classify_error(error: &RedisError) -> NodeError {
             let text = "the credentials in store.sentinel_auth were rejected";
             return NodeError::Unusable(Refusal::new(RefusalCause::Login, text));
         }
-        Some(_) | None => return NodeError::Unreachable(error.to_string()),
+        Some(_) | None => return NodeError::Unreachable(errors::describe(error)),
     };
     NodeError::Unusable(remedy.into())
 }

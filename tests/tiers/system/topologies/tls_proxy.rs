@@ -1,0 +1,137 @@
+//! A Redis without TLS, behind a proxy that ends TLS for it.
+
+use std::{
+    fs,
+    net::TcpStream,
+    process::{Command, Stdio},
+};
+
+use super::{
+    maxclients::{expect_refusals_until, fill, raise_limit},
+    *,
+};
+use crate::support::{
+    client::parallel, example_api::KillOnDrop, port::ReservedPort, redis_topology::wait_for,
+};
+
+#[derive(Clone, Copy)]
+enum Program {
+    Stunnel,
+    HaProxy,
+}
+
+const PROGRAMS: [Program; 2] = [Program::Stunnel, Program::HaProxy];
+
+struct TlsProxy {
+    _process: KillOnDrop,
+    port: ReservedPort,
+    authority: TestCa,
+}
+
+impl TlsProxy {
+    fn start(program: Program, redis: &RedisServer) -> Self {
+        let (authority, port) = (TestCa::new(), ReservedPort::new());
+        authority.issue("server", "127.0.0.1");
+        let pem = ["server.crt", "server.key"].map(|file| fs::read(authority.path(file)).unwrap());
+        fs::write(authority.path("server.pem"), pem.concat()).unwrap();
+
+        let (listen, target) = (port.address, redis.address().tcp());
+        let (name, flags, config) = match program {
+            Program::Stunnel => (
+                "stunnel4",
+                &[][..],
+                format!(
+                    "foreground = quiet\nsyslog = no\n\
+                     [redis]\naccept = {listen}\nconnect = {target}\ncert = server.pem\n"
+                ),
+            ),
+            Program::HaProxy => (
+                "haproxy",
+                &["-q", "-db", "-f"][..],
+                format!(
+                    "global\nmaxconn 100\n\
+                     listen redis\nretries 0\nbind {listen} ssl crt server.pem\n\
+                     server redis {target}\n"
+                ),
+            ),
+        };
+        fs::write(authority.path("proxy.conf"), config).unwrap();
+
+        let process = Command::new(name)
+            .args(flags)
+            .arg("proxy.conf")
+            .current_dir(authority.path(""))
+            .stdin(Stdio::null())
+            .spawn()
+            .unwrap_or_else(|error| panic!("cannot run {name}: {error}"));
+        let process = KillOnDrop(process);
+        wait_for("the TLS proxy", || TcpStream::connect(listen).ok());
+
+        Self {
+            _process: process,
+            port,
+            authority,
+        }
+    }
+
+    fn oncegate(&self, upstream: &Upstream) -> ProxyBuilder {
+        let url = format!("rediss://{}/0", self.port.address);
+        trusting(long_lease_proxy_on(&url, upstream), &self.authority)
+    }
+}
+
+#[test]
+fn full_redis_is_not_bypassed() {
+    for program in PROGRAMS {
+        // Redis closes the connection right after its rejection, so reading that is a race.
+        parallel(5, |_| {
+            let (redis, upstream) = (RedisServer::start(), Upstream::payments());
+            let mut only_client = fill(&redis);
+            let tls_proxy = TlsProxy::start(program, &redis);
+
+            let log = expect_refusals_until(tls_proxy.oncegate(&upstream), &upstream, || {
+                raise_limit(&mut only_client);
+            });
+
+            assert!(log.contains("raise maxclients in Redis"), "{log}");
+        });
+    }
+}
+
+#[test]
+fn dead_redis_is_bypassed() {
+    for program in PROGRAMS {
+        let (mut redis, upstream) = (RedisServer::start(), Upstream::payments());
+        let tls_proxy = TlsProxy::start(program, &redis);
+        redis.kill();
+
+        let proxy = tls_proxy
+            .oncegate(&upstream)
+            .defaults("store_down = 'bypass'")
+            .skip_ready_wait()
+            .start();
+
+        proxy
+            .send_until_not(&Req::pay("k1"), "store-unavailable")
+            .assert_marked(201, "unprotected");
+        assert_eq!(upstream.executions_total(), 1);
+    }
+}
+
+/// This Redis answers the first `PING` with an error that is no rejection of the connection.
+#[test]
+fn redis_with_a_password_works() {
+    for program in PROGRAMS {
+        let redis = RedisServer::start_with(&["--requirepass", "secret"]);
+        let (tls_proxy, upstream) = (TlsProxy::start(program, &redis), Upstream::payments());
+
+        let proxy = tls_proxy
+            .oncegate(&upstream)
+            .set("store", "password = 'secret'")
+            .start();
+
+        proxy.send(&Req::pay("k1")).assert_executed(201);
+        proxy.send(&Req::pay("k1")).assert_replayed(201);
+        assert_eq!(upstream.executions_total(), 1);
+    }
+}
