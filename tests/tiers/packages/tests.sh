@@ -125,6 +125,7 @@ rpm() {
 archive() {
     tar -C "$folder" -xzf "$artifacts"/oncegate-*.tar.gz --strip-components 1
     cmp "$folder/oncegate" "$artifacts/oncegate"
+    nm --demangle "$folder/oncegate" | grep ' oncegate::' >/dev/null || fail "$title: the binary names no functions"
 
     local file
     for file in LICENSE-{APACHE,MIT,THIRD-PARTY} SECURITY.md docs/installation.md \
