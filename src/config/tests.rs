@@ -77,8 +77,7 @@ fn messages(text: &str) -> Vec<String> {
     diagnostics.iter().map(ToString::to_string).collect()
 }
 
-/// Compares the diagnostics for `tests/fixtures/config/NAME.toml` with `NAME.txt`. Set
-/// `ONCEGATE_BLESS=1` to update the snapshots.
+/// Compares the diagnostics for `tests/fixtures/config/NAME.toml` with `NAME.txt`.
 #[test]
 fn fixture_diagnostics_match_snapshots() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/config");
@@ -105,7 +104,12 @@ fn fixture_diagnostics_match_snapshots() {
         if std::env::var_os("ONCEGATE_BLESS").is_some() {
             fs::write(&snapshot, &rendered).unwrap();
         }
-        assert_eq!(rendered, fs::read_to_string(&snapshot).unwrap(), "{name}");
+        assert_eq!(
+            rendered,
+            fs::read_to_string(&snapshot).unwrap(),
+            "{name}.txt differs; if that is intended, run \
+             `ONCEGATE_BLESS=1 cargo test --lib fixture_diagnostics`"
+        );
     }
 }
 
