@@ -6,10 +6,12 @@
 #
 # Prints the last response, and exits with curl's code. A failure does not prove that nothing was paid. To try again,
 # run the script with the same key, because a new key can pay twice.
+#
+# Each attempt has 30 seconds. The delays between attempts are fixed, so the script ignores Retry-After.
 
 delays="0 1 2 4 8 16 30" # Use "0" until oncegate enforces this route: in shadow mode, each attempt can pay.
 
-: "${KEY:?}"
+: "${TOKEN:?}" "${KEY:?}"
 head=$(mktemp) || exit
 trap 'rm -f "$head"' EXIT
 is_unknown=false
@@ -18,11 +20,11 @@ for delay in $delays; do
     sleep "$delay"
 
     # -L --max-redirs 0 makes a redirect fail, because it may lead to a login page.
-    body=$(curl -sS --fail-with-body -L --max-redirs 0 -D "$head" https://api.example.com/payments \
+    code=0
+    body=$(curl -sS --fail-with-body --max-time 30 -L --max-redirs 0 -D "$head" https://api.example.com/payments \
         -H "Authorization: Bearer $TOKEN" -H "Idempotency-Key: $KEY" \
-        -H 'Content-Type: application/json' -d '{"amount": 4200}')
-    code=$?
-    status=$(grep -i '^Idempotency-Status:' "$head" | cut -d: -f2 | tr -d ' \r')
+        -H 'Content-Type: application/json' -d '{"amount": 4200}') || code=$?
+    status=$(grep -i '^Idempotency-Status:' "$head" | cut -d: -f2 | tr -d ' \r') || status=
     [ "$code" -eq 0 ] || status=${status:-unknown}
 
     case $status in

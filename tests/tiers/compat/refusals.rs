@@ -27,7 +27,7 @@ struct PrintedClient {
 }
 
 impl PrintedClient {
-    fn both() -> [Self; 2] {
+    fn all() -> [Self; 3] {
         [
             Self {
                 process: Client::node("Node.js"),
@@ -35,13 +35,18 @@ impl PrintedClient {
                 max_attempts: 8,
                 unknown: "Error: outcome unknown",
             },
-            Self {
-                process: Client::python("curl"),
-                recipe: curl_script(),
-                max_attempts: 7,
-                unknown: ", unknown",
-            },
+            Self::script("curl"),
+            Self::script("curl in a strict shell"),
         ]
+    }
+
+    fn script(driver: &str) -> Self {
+        Self {
+            process: Client::python(driver),
+            recipe: curl_script(),
+            max_attempts: 7,
+            unknown: ", unknown",
+        }
     }
 
     /// Always uses the same key.
@@ -54,14 +59,17 @@ impl PrintedClient {
     /// Pays at a server that gives these `answers`, and then repeats the last. Returns the result
     /// and the number of attempts.
     ///
-    /// An answer is `lost`, or a status with an optional `Idempotency-Status`.
+    /// An answer is `lost`, `silent`, or a status with an optional `Idempotency-Status`.
     fn pay_with_answers(&self, answers: &[&'static str]) -> (String, usize) {
         let answers = answers.to_vec();
         let server = Upstream::start(Script::on_request(move |exchange| {
             let attempt = exchange.execute();
             let mut words = answers[attempt.min(answers.len()) - 1].split(' ');
-            let Ok(status) = words.next().unwrap().parse() else {
-                return exchange.close();
+            let status = match words.next().unwrap() {
+                "lost" => return exchange.close(),
+                // This returns when the client closes the connection.
+                "silent" => return drop(exchange.read_some()),
+                status => status.parse().unwrap(),
             };
 
             // HTTP/2 has only lower-case names.
@@ -77,7 +85,7 @@ impl PrintedClient {
 
 #[test]
 fn failures_that_are_safe_to_repeat_are_retried() {
-    for client in PrintedClient::both() {
+    for client in PrintedClient::all() {
         for failure in [
             "lost",
             "408",
@@ -101,7 +109,7 @@ fn failures_that_are_safe_to_repeat_are_retried() {
 
 #[test]
 fn final_failures_are_returned() {
-    for client in PrintedClient::both() {
+    for client in PrintedClient::all() {
         for answers in [
             &["401 released"][..],
             &["404 released"],
@@ -126,7 +134,7 @@ fn final_failures_are_returned() {
 
 #[test]
 fn refusal_after_an_attempt_that_may_have_executed_is_an_unknown_outcome() {
-    for client in PrintedClient::both() {
+    for client in PrintedClient::all() {
         for (answers, expected_attempts) in [
             (["lost", "401 not-executed"], client.max_attempts),
             (["409 in-progress", "403"], client.max_attempts),
@@ -143,12 +151,31 @@ fn refusal_after_an_attempt_that_may_have_executed_is_an_unknown_outcome() {
 
 #[test]
 fn script_tries_once_after_its_edit_for_shadow_mode() {
-    let [_, mut script] = PrintedClient::both();
+    let mut script = PrintedClient::script("curl");
     script.recipe = script.recipe.replace("0 1 2 4 8 16 30", "0");
 
     let (result, attempts) = script.pay_with_answers(&["lost"]);
 
     assert_eq!((&*result, attempts), ("exit 52 no JSON, unknown", 1));
+}
+
+#[test]
+fn success_in_shadow_mode_is_returned() {
+    for client in PrintedClient::all() {
+        let (result, attempts) = client.pay_with_answers(&["201"]);
+
+        assert_eq!((&*result, attempts), ("pay_1", 1));
+    }
+}
+
+#[test]
+fn script_retries_after_a_silent_server() {
+    let mut script = PrintedClient::script("curl");
+    script.recipe = script.recipe.replace("--max-time 30 ", "--max-time 5 ");
+
+    let (result, attempts) = script.pay_with_answers(&["silent", "201 replayed"]);
+
+    assert_eq!((&*result, attempts), ("pay_1", 2));
 }
 
 /// Returns the first block of a section of the guarantee's page.
@@ -204,7 +231,7 @@ impl Checkout {
 
 #[test]
 fn uncaught_error_of_a_vendor_charges_once_for_each_call() {
-    for client in PrintedClient::both() {
+    for client in PrintedClient::all() {
         for status in [429, 521] {
             let checkout = Checkout::start(status, &faulty_handler(), "");
 
@@ -219,7 +246,7 @@ fn uncaught_error_of_a_vendor_charges_once_for_each_call() {
 
 #[test]
 fn lost_refusal_charges_once_more_and_is_an_unknown_outcome() {
-    for client in PrintedClient::both() {
+    for client in PrintedClient::all() {
         let checkout = Checkout::start(429, &faulty_handler(), "");
         checkout.network.lose_reply_to(b"POST /");
 
@@ -236,7 +263,7 @@ fn each_printed_remedy_charges_once_for_two_calls() {
     let optional = catching.replace("return ", "// ");
     let storing = printed("Store the refusals");
 
-    for client in PrintedClient::both() {
+    for client in PrintedClient::all() {
         for (status, handler, settings, expected) in [
             (429, &catching, "", " receipt_failed"),
             (429, &optional, "", "pay_1"),
@@ -252,4 +279,27 @@ fn each_printed_remedy_charges_once_for_two_calls() {
             }
         }
     }
+}
+
+#[test]
+fn printed_list_keeps_a_relayed_503_unknown() {
+    let section = Page::read("docs/guarantee.md").section("Store the refusals");
+    let own_list = r#"[408, 503, "520-526"]"#;
+    assert!(section.text.contains(own_list));
+    let settings = printed("Store the refusals").replace(r#"[408, "520-526"]"#, own_list);
+
+    let api = Upstream::start(Script::on_request(|exchange| {
+        exchange.execute();
+        exchange.respond(503, &[("Idempotency-Status", "not-executed")], b"");
+    }));
+    let proxy = Proxy::builder(&api)
+        .defaults("outcome.unknown = [503]")
+        .route(&format!("name = 'pay'\npath = '/payments'\n{settings}"))
+        .start();
+
+    let script = PrintedClient::script("curl");
+    let result = script.pay(&format!("http://{}", proxy.address().tcp()));
+
+    assert!(result.ends_with(script.unknown), "{result}");
+    assert_eq!(api.executions_total(), 1);
 }
