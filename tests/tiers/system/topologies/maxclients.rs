@@ -81,14 +81,14 @@ fn full_cluster_is_not_bypassed_even_if_its_first_seed_is_down() {
 }
 
 /// stunnel discards the error of a Redis that has left a command unread. This server stands for
-/// both programs, with a Redis that is too busy to accept a connection at once.
+/// both programs, with a Redis that is so busy that accepting takes most of `store.timeout`.
 #[test]
 fn late_rejection_is_read() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("redis://{}/0", listener.local_addr().unwrap());
     thread::spawn(move || {
         for mut client in listener.incoming().flatten() {
-            let accept_delay = Duration::from_millis(100);
+            let accept_delay = Duration::from_millis(1200);
             client.set_read_timeout(Some(accept_delay)).unwrap();
 
             let is_silent = client.peek(&mut [0]).is_err();
@@ -100,7 +100,7 @@ fn late_rejection_is_read() {
 
     let upstream = Upstream::payments();
     let proxy = long_lease_proxy_on(&url, &upstream)
-        .set("store", "timeout = '5s'")
+        .set("store", "timeout = '2s'")
         .defaults("store_down = 'bypass'")
         .skip_ready_wait()
         .start();

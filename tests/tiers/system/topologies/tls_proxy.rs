@@ -11,7 +11,11 @@ use super::{
     *,
 };
 use crate::support::{
-    client::parallel, example_api::KillOnDrop, port::ReservedPort, redis_topology::wait_for,
+    client::parallel,
+    doctor::{check_status, doctor},
+    example_api::KillOnDrop,
+    port::ReservedPort,
+    redis_topology::wait_for,
 };
 
 #[derive(Clone, Copy)]
@@ -134,4 +138,18 @@ fn redis_with_a_password_works() {
         proxy.send(&Req::pay("k1")).assert_replayed(201);
         assert_eq!(upstream.executions_total(), 1);
     }
+}
+
+#[test]
+fn first_reply_may_take_longer_than_the_store_timeout() {
+    let (redis, upstream) = (RedisServer::start(), Upstream::payments());
+    let tls_proxy = TlsProxy::start(Program::Stunnel, &redis);
+    let builder = tls_proxy.oncegate(&upstream);
+    builder.write();
+
+    // The pause stands for a proxy that is slow to connect to Redis.
+    redis.command(&["CLIENT", "PAUSE", "2000"]);
+    let (_, rows) = doctor(&builder.file());
+
+    assert_eq!(check_status(&rows, "store server"), "ok");
 }

@@ -37,6 +37,10 @@ const PIPELINE_BUFFER_SIZE: usize = 1024;
 /// out is not delivered when a network partition heals.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// A TLS handshake may take this multiple of `store.timeout`, for its round trips and cryptography.
+/// So may the first reply, before which a proxy that ends TLS has to connect to Redis.
+const TLS_TIMEOUT_FACTOR: u32 = 4;
+
 /// The most bytes to read of a one-line reply that is read without the `redis` crate. The error for
 /// protected mode has over 1,000.
 const MAX_LINE_LEN: u64 = 4096;
@@ -179,7 +183,8 @@ async fn open_as(
 ) -> Result<MultiplexedConnection, RedisError> {
     let mut stream = dial(endpoint, options).await?;
     if options.tls.is_some() {
-        with_timeout(options.timeout, confirm_tls_accepted(&mut stream)).await?;
+        let limit = options.timeout * TLS_TIMEOUT_FACTOR;
+        with_timeout(limit, confirm_tls_accepted(&mut stream)).await?;
     }
 
     let mut info = RedisConnectionInfo::default().set_skip_set_lib_name();
@@ -231,8 +236,7 @@ async fn dial(
 
     // The empty list offers no application protocol (ALPN).
     let handshake = tls.connect(host, stream, &[]);
-    // The handshake needs extra time for its round trips and cryptography.
-    let encrypted = with_timeout(options.timeout * 4, handshake).await?;
+    let encrypted = with_timeout(options.timeout * TLS_TIMEOUT_FACTOR, handshake).await?;
     Ok(Box::new(encrypted))
 }
 
@@ -334,7 +338,7 @@ async fn first_reply(
     match listen_then_ping(REJECTION_WAIT, endpoint, options).await {
         // A busy server may have rejected the connection only after the `PING` had arrived.
         Err(error) if was_dropped(&error) => {
-            listen_then_ping(options.timeout / 2, endpoint, options).await
+            listen_then_ping(options.timeout, endpoint, options).await
         }
         reply => reply,
     }
@@ -357,7 +361,7 @@ async fn listen_then_ping(
         }
         socket.take(MAX_LINE_LEN).read_until(b'\n', &mut line).await
     };
-    with_timeout(options.timeout, exchange).await?;
+    with_timeout(wait + options.timeout, exchange).await?;
 
     redis::parse_redis_value(&line)
 }
