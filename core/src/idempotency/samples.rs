@@ -7,17 +7,13 @@ use std::time::Duration;
 
 use http::{HeaderName, Method, StatusCode, header};
 
-#[cfg(test)]
-use super::policy::{
-    StatusPattern,
-    probe_plan::{ProbePath, ProbePlan},
-};
 use super::{
     Fingerprint,
     identity::caller::{CallerTag, RecordId},
     policy::{
         BodyFormat, FingerprintRules, InFlight, KeyRules, Mode, OnStoreDown, OnUnknown, Policy,
-        ReplayRules, ScopeRules, ScopeSource, StatusClasses,
+        ReplayRules, ScopeRules, ScopeSource, StatusClasses, StatusPattern,
+        probe_plan::{ProbePath, ProbePlan},
     },
     protocol::claim::{Claim, ClaimRequest},
     record::{ClaimToken, Record, RouteName, State, WallMillis},
@@ -66,8 +62,7 @@ pub fn policy() -> Policy {
 }
 
 /// Returns a probe for which 200 means "executed" and 404 means "not executed".
-#[cfg(test)]
-pub(crate) fn probe_plan(settle: Option<Duration>) -> ProbePlan {
+pub fn probe_plan(settle: Option<Duration>) -> ProbePlan {
     ProbePlan {
         upstream: None,
         path: ProbePath::parse("/payments/{key}").expect("a path"),

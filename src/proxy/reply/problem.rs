@@ -407,7 +407,7 @@ impl Problem {
 #[cfg(test)]
 mod tests {
     use oncegate_core::idempotency::{
-        IdentityFailure, InvalidRequest, identity::key::KeyError,
+        IdentityFailure, InvalidRequest, identity::key::KeyError, policy::KeySource,
         protocol::rejection::CancelRejection, samples,
     };
 
@@ -453,6 +453,24 @@ mod tests {
 
             let problem_type: &str = problem.kind.into();
             assert_eq!(rejection.label(), problem_type);
+        }
+    }
+
+    #[test]
+    fn probing_route_without_keys_speaks_of_an_identical_request() {
+        let on_unknown = OnUnknown::Probe(samples::probe_plan(None));
+        let key = KeyRules {
+            sources: vec![KeySource::RequestHash],
+            ..KeyRules::default()
+        };
+
+        for text in [
+            detail::retry_behavior(&on_unknown, &key),
+            detail::outcome_unknown(&on_unknown, &key, Some(WallMillis(0))),
+            detail::outcome_unknown(&on_unknown, &key, None),
+        ] {
+            assert!(text.contains("identical request"), "{text}");
+            assert!(!text.contains("key"), "{text}");
         }
     }
 

@@ -11,8 +11,7 @@ use super::{
     *,
 };
 use crate::support::{
-    client::parallel,
-    doctor::{check_status, doctor},
+    client::{Client, parallel},
     example_api::KillOnDrop,
     port::ReservedPort,
     redis_topology::wait_for,
@@ -144,12 +143,12 @@ fn redis_with_a_password_works() {
 fn first_reply_may_take_longer_than_the_store_timeout() {
     let (redis, upstream) = (RedisServer::start(), Upstream::payments());
     let tls_proxy = TlsProxy::start(Program::Stunnel, &redis);
-    let builder = tls_proxy.oncegate(&upstream);
-    builder.write();
 
     // The pause stands for a proxy that is slow to connect to Redis.
-    redis.command(&["CLIENT", "PAUSE", "2000"]);
-    let (_, rows) = doctor(&builder.file());
+    let mut admin = Client::connect(&redis.address());
+    admin.send(b"CLIENT PAUSE 2500\r\n");
+    admin.read_until(b"+OK\r\n");
+    let proxy = tls_proxy.oncegate(&upstream).start();
 
-    assert_eq!(check_status(&rows, "store server"), "ok");
+    assert_eq!(proxy.log_count("cannot be reached"), 0);
 }
