@@ -327,7 +327,7 @@ fn printed_clients_take_no_login_page_for_a_success() {
         let output = Command::new("sh")
             .args(["-c", &without_delays, "pay", "alice", "key", "order"])
             .envs([("ONCEGATE_DRILL_URL", &*url), ("no_proxy", "*")])
-            .env("KEY", "key")
+            .envs([("TOKEN", "alice"), ("KEY", "key")])
             .output()
             .unwrap();
         assert_eq!(output.status.code(), Some(TOO_MANY_REDIRECTS), "{output:?}");
