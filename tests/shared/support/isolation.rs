@@ -2,9 +2,7 @@
 
 use std::{env, process::Command, thread};
 
-use rustix::process::{getegid, geteuid};
-
-use crate::proxy::as_root;
+use crate::proxy::{as_current_user, as_root};
 
 const IS_CHILD: &str = "ONCEGATE_TEST_CHILD";
 
@@ -33,9 +31,7 @@ pub fn with_remote_address(test: impl FnOnce()) {
     let mut unshare = as_root("unshare");
     unshare
         .args(["--net", "sh", "-c", &format!(r#"{setup} && "$@""#), "sh"])
-        .args(["setpriv", "--clear-groups"])
-        .arg(format!("--reuid={}", geteuid().as_raw()))
-        .arg(format!("--regid={}", getegid().as_raw()))
+        .args(as_current_user())
         .arg("env");
 
     // sudo removes the variables with which a test finds its programs.

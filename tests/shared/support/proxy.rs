@@ -12,7 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, getegid, geteuid, kill_process};
 use tempfile::TempDir;
 
 use super::{
@@ -770,12 +770,23 @@ fn address_of(event: &serde_json::Value) -> Address {
 
 /// Returns a command that runs `program` as root, through sudo if necessary.
 pub fn as_root(program: &str) -> Command {
-    if rustix::process::geteuid().is_root() {
+    if geteuid().is_root() {
         return Command::new(program);
     }
     let mut sudo = Command::new("sudo");
     sudo.args(["--non-interactive", program]);
     sudo
+}
+
+/// Returns the arguments with which a command from [`as_root`] runs the rest of its command line as
+/// the test's own user.
+pub fn as_current_user() -> [String; 4] {
+    [
+        "setpriv".to_owned(),
+        "--clear-groups".to_owned(),
+        format!("--reuid={}", geteuid().as_raw()),
+        format!("--regid={}", getegid().as_raw()),
+    ]
 }
 
 /// The exit code and output of a command.

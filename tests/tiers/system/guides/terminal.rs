@@ -10,14 +10,13 @@ use std::{
 };
 
 use regex::Regex;
-use rustix::process::{getegid, geteuid};
 use tempfile::TempDir;
 
 use crate::support::{
     http1::DEADLINE,
     page::{Block, CONFIG_FILE, Page, Step, apply_diff, enforcing},
     panics::assert_no_panic,
-    proxy::{as_root, binary},
+    proxy::{as_current_user, as_root, binary},
     repo::repo_root,
 };
 
@@ -56,9 +55,7 @@ impl Terminal {
         let mut shell = as_root("unshare")
             .args(["--net", "--pid", "--kill-child", "--mount-proc"])
             .args(["sh", "-c", r#"busybox ip link set lo up && "$@""#, "sh"])
-            .args(["setpriv", "--clear-groups"])
-            .arg(format!("--reuid={}", geteuid().as_raw()))
-            .arg(format!("--regid={}", getegid().as_raw()))
+            .args(as_current_user())
             .args(["env", "-i"])
             .arg(format!("PATH={}", env::var("PATH").unwrap()))
             .arg(format!("HOME={}", home.path().display()))
