@@ -29,8 +29,12 @@ fn start_tls_redis(authority: &TestCa, name: &str, auth_clients: &str) -> (Redis
     (redis, format!("rediss://127.0.0.1:{port}/0"))
 }
 
-fn proxy_with_tls(url: &str, upstream: &Upstream, tls: &str) -> ProxyBuilder {
-    proxy_on(url, upstream).set("store", &format!("tls = {{ {tls} }}"))
+/// Sends the store the client certificate that `issuer` has issued as `proxy`.
+fn with_client_cert(builder: ProxyBuilder, issuer: &TestCa) -> ProxyBuilder {
+    let [cert, key] = ["proxy.crt", "proxy.key"].map(|file| issuer.path(file));
+    builder
+        .set("store", &format!("tls.cert = {cert:?}"))
+        .set("store", &format!("tls.key = {key:?}"))
 }
 
 #[track_caller]
@@ -45,25 +49,21 @@ fn server_certificate_must_be_trusted() {
     let authority = TestCa::new();
     let (_redis, url) = start_tls_redis(&authority, "127.0.0.1", "no");
     let upstream = Upstream::payments();
-    let ca = format!("ca = {:?}", authority.path("ca.crt"));
-    let trusting = proxy_with_tls(&url, &upstream, &ca).start();
+    let proxy = trusting(proxy_on(&url, &upstream), &authority).start();
 
-    trusting.send(&Req::pay("k1")).assert_executed(201);
-    trusting.send(&Req::pay("k1")).assert_replayed(201);
+    proxy.send(&Req::pay("k1")).assert_executed(201);
+    proxy.send(&Req::pay("k1")).assert_replayed(201);
 
     let large = Req::post("/pay")
         .auth("a")
         .key("k2")
         .body(vec![b'x'; 200_000]);
-    trusting.send(&large).assert_executed(201);
+    proxy.send(&large).assert_executed(201);
     assert_eq!(upstream.executions("k1"), 1);
     expect_startup_error(&proxy_on(&url, &upstream), "store.tls.ca");
 
     let other = TestCa::new();
-    expect_startup_error(
-        &proxy_with_tls(&url, &upstream, &format!("ca = {:?}", other.path("ca.crt"))),
-        "store.tls.ca",
-    );
+    expect_startup_error(&trusting(proxy_on(&url, &upstream), &other), "store.tls.ca");
 
     let plain = url.replace("rediss://", "redis://");
     let proxy = proxy_on(&plain, &upstream).skip_ready_wait().start();
@@ -75,23 +75,17 @@ fn certificate_for_another_name_needs_server_name() {
     let authority = TestCa::new();
     let (redis, url) = start_tls_redis(&authority, "redis.internal", "no");
     let upstream = Upstream::payments();
-    let ca = format!("ca = {:?}", authority.path("ca.crt"));
+    let builder = || trusting(proxy_on(&url, &upstream), &authority);
 
-    expect_startup_error(
-        &proxy_with_tls(&url, &upstream, &ca),
-        "store.tls.server_name",
-    );
+    expect_startup_error(&builder(), "store.tls.server_name");
 
-    let named = proxy_with_tls(
-        &url,
-        &upstream,
-        &format!("{ca}, server_name = \"redis.internal\""),
-    )
-    .start();
+    let named = builder()
+        .set("store", "tls.server_name = \"redis.internal\"")
+        .start();
     named.send(&Req::pay("k1")).assert_executed(201);
 
     let not_tls = redis.url().replace("redis://", "rediss://");
-    let proxy = proxy_with_tls(&not_tls, &upstream, &ca)
+    let proxy = trusting(proxy_on(&not_tls, &upstream), &authority)
         .skip_ready_wait()
         .start();
     proxy.wait_log_text("TLS port");
@@ -102,34 +96,25 @@ fn client_certificate_is_sent_when_required() {
     let authority = TestCa::new();
     let (_redis, url) = start_tls_redis(&authority, "127.0.0.1", "yes");
     let upstream = Upstream::payments();
+    let builder = || trusting(proxy_on(&url, &upstream), &authority);
+
+    expect_startup_error(&builder(), "store.tls.cert");
 
     authority.issue("proxy", "proxy.internal");
-    let ca = format!("ca = {:?}", authority.path("ca.crt"));
-    expect_startup_error(&proxy_with_tls(&url, &upstream, &ca), "store.tls.cert");
-
-    let pair = format!(
-        "{ca}, cert = {:?}, key = {:?}",
-        authority.path("proxy.crt"),
-        authority.path("proxy.key")
-    );
-    let authenticated = proxy_with_tls(&url, &upstream, &pair).start();
+    let authenticated = with_client_cert(builder(), &authority).start();
     authenticated.send(&Req::pay("k1")).assert_executed(201);
 
     let untrusted = TestCa::new();
     untrusted.issue("proxy", "proxy.internal");
-    let pair = format!(
-        "{ca}, cert = {:?}, key = {:?}",
-        untrusted.path("proxy.crt"),
-        untrusted.path("proxy.key")
-    );
-    expect_startup_error(&proxy_with_tls(&url, &upstream, &pair), "store.tls.cert");
+    expect_startup_error(&with_client_cert(builder(), &untrusted), "store.tls.cert");
 }
 
 #[test]
 fn missing_ca_file_is_a_config_error() {
     let authority = TestCa::new();
     let upstream = Upstream::payments();
-    let builder = proxy_with_tls("rediss://127.0.0.1:1/0", &upstream, "ca = \"absent.pem\"");
+    let builder =
+        proxy_on("rediss://127.0.0.1:1/0", &upstream).set("store", "tls.ca = \"absent.pem\"");
     let (code, log) = builder.start_expecting_exit();
 
     assert_eq!(code, 78, "{log}");
