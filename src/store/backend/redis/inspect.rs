@@ -250,6 +250,6 @@ fn first_view(
         }
     }
 
-    let error = errors.into_iter().min_by_key(NodeError::rank);
-    Err(error.unwrap_or_else(|| NodeError::Unreachable("store.url lists no nodes".to_owned())))
+    let if_empty = "store.url lists no nodes";
+    Err(NodeError::most_actionable(errors, if_empty))
 }

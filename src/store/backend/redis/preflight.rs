@@ -102,6 +102,13 @@ impl NodeError {
         }
     }
 
+    /// Returns the first error with the lowest [rank](Self::rank). If there is no error, no server
+    /// was asked, and the result is `Unreachable` with the message `if_empty`.
+    pub(crate) fn most_actionable(errors: Vec<Self>, if_empty: &str) -> Self {
+        let error = errors.into_iter().min_by_key(Self::rank);
+        error.unwrap_or_else(|| Self::Unreachable(if_empty.to_owned()))
+    }
+
     /// Returns the same variant with `context` before the message. A [`Refusal`] is rebuilt from
     /// that text, so it loses its `kind`.
     #[must_use]

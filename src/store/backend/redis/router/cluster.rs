@@ -271,8 +271,8 @@ fn best_view(
     if let Some(best) = views.into_iter().reduce(ClusterView::better) {
         return Ok(best);
     }
-    let error = errors.into_iter().min_by_key(NodeError::rank);
-    Err(error.unwrap_or_else(|| NodeError::Unreachable("no cluster node is known".to_owned())))
+    let if_empty = "no cluster node is known";
+    Err(NodeError::most_actionable(errors, if_empty))
 }
 
 /// Parses the reply of `node` to [`view_query`]. A view without any slots is an error.
