@@ -73,7 +73,9 @@ impl Sentinels {
         self.refresh.notify_one();
 
         // Each step of a poll has its own limit. Reading the credentials, connecting,
-        // authenticating and the query may take one `store_timeout` each, and a TLS handshake four.
+        // authenticating and the query may take one `store_timeout` each. With TLS, the handshake
+        // and the first reply may take four each. A slow poll can therefore outlast this wait, and
+        // then continues in the background.
         let max_poll_time = store_timeout * 8;
         let Ok(Ok(())) = timeout(max_poll_time, latest.changed()).await else {
             let text = "no Sentinel replied within store.timeout";
