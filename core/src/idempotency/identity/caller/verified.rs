@@ -73,7 +73,8 @@ impl VerifiedToken {
 }
 
 impl ClaimValue {
-    /// Returns a name for the value's type.
+    /// Returns a name for the value's type. These names are hashed into record IDs and caller tags,
+    /// so they are frozen: see `docs/upgrading.md`.
     pub(super) fn kind(&self) -> &'static str {
         match self {
             Self::Text(_) => "text",
