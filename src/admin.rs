@@ -20,9 +20,12 @@ mod records;
 mod server;
 pub(crate) mod token_file;
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering::Relaxed},
+use std::{
+    collections::HashSet,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
 };
 
 use arc_swap::ArcSwap;
@@ -34,7 +37,10 @@ use axum::{
     routing::{get, post},
 };
 use http::{HeaderMap, StatusCode, header};
-use oncegate_core::routes::{Route, RouteTable};
+use oncegate_core::{
+    idempotency::record::{Record, RouteName},
+    routes::{Route, RouteTable},
+};
 use serde_json::{Value, json};
 use tokio::{
     net::TcpListener,
@@ -137,6 +143,8 @@ pub(crate) struct Admin {
     unknown: LatestCount,
     /// The store and routes in use, as `/overview` shows them.
     configuration: ArcSwap<Value>,
+    /// The routes that have the `webhook` preset.
+    webhook_routes: ArcSwap<HashSet<RouteName>>,
 }
 
 impl Admin {
@@ -163,6 +171,7 @@ impl Admin {
             report,
             unknown,
             configuration: ArcSwap::default(),
+            webhook_routes: ArcSwap::default(),
         })
     }
 
@@ -172,8 +181,9 @@ impl Admin {
         self.auth.set_tokens(settings);
     }
 
-    /// Sets what `/overview` shows, and the dependencies that `/readyz` checks. The store and the
-    /// JWT signing keys are checked only if at least one route enforces idempotency.
+    /// Sets what `/overview` shows, which records are webhooks', and the dependencies that
+    /// `/readyz` checks. The store and the JWT signing keys are checked only if at least one route
+    /// enforces idempotency.
     pub(crate) fn configure(
         &self,
         store: &store::Settings,
@@ -194,6 +204,18 @@ impl Admin {
             "routes": route_descriptions,
         });
         self.configuration.store(Arc::new(configuration));
+
+        let webhook_routes = routes
+            .all()
+            .filter(|route| route.policy.outcome.is_webhook())
+            .map(|route| route.name.clone())
+            .collect();
+        self.webhook_routes.store(Arc::new(webhook_routes));
+    }
+
+    /// Returns whether the route that `record` names has the `webhook` preset now.
+    fn is_webhook(&self, record: &Record) -> bool {
+        self.webhook_routes.load().contains(&record.route)
     }
 
     /// Serves until `stop` completes, then waits briefly for pending responses to be written.

@@ -172,6 +172,9 @@ pub(crate) struct RecordDetails {
     pub(crate) cancelled: bool,
     pub(crate) resolved_by_operator: bool,
     pub(crate) resolved_by_probe: bool,
+    /// Whether the record's route has the `webhook` preset, so that the verdict "executed" needs a
+    /// status.
+    pub(crate) webhook: bool,
 }
 
 /// Describes a record's response, without its headers and body.

@@ -131,6 +131,13 @@ impl From<ActionError> for ApiError {
                 "The API has refused this request with a 4xx status. If it was executed \
                  nevertheless, supply the response that retries should get, with `status`.",
             ),
+            // Clients take a 409 to mean that the record has changed.
+            ActionError::AcknowledgementRequired => Self::new(
+                StatusCode::UNPROCESSABLE_ENTITY,
+                "This record is a webhook's, and its sender keeps retrying until it gets a \
+                 success. Your verdict was not applied. Give it again with status 200, and with \
+                 the body if the sender expects one.",
+            ),
             ActionError::Unreadable => Self::conflict(
                 "The record cannot be read. If its `problem` is that it needs a newer release or \
                  another key, use that. Otherwise `release` with `\"force\": true` deletes it, and \

@@ -85,7 +85,7 @@ async fn show(
 ) -> Result<Response, ApiError> {
     let now = timestamp::now();
     match admin.store.read(&id).await {
-        Ok(Some(stored)) => Ok(Json(view::details(&id, &stored, now)).into_response()),
+        Ok(Some(stored)) => Ok(Json(view::details(&admin, &id, &stored, now)).into_response()),
         Ok(None) => Err(ActionError::NotFound.into()),
         Err(StoreError::Corrupt(error)) => Ok(Json(view::unreadable(&id, error)).into_response()),
         Err(error) => Err(error.into()),
@@ -117,10 +117,7 @@ async fn resolve_or_release<R: TryInto<Change, Error = String>>(
     Json(request): Json<R>,
 ) -> Result<Json<StateChange>, ApiError> {
     let change = request.try_into().map_err(ApiError::bad_request)?;
-    let state_change = change
-        .apply(&admin.store, &admin.metrics, operator, id)
-        .await?;
-    Ok(Json(state_change))
+    change.apply(&admin, operator, id).await.map(Json)
 }
 
 #[cfg(test)]

@@ -60,7 +60,7 @@ impl AdminClient {
 
         match (status, json) {
             (StatusCode::OK | StatusCode::ACCEPTED, Some(json)) => from_json(json),
-            (status, json) => Err(status_error(&self.address, status, json.as_ref())),
+            (status, json) => Err(status_error(&self.address, path, status, json.as_ref())),
         }
     }
 
@@ -76,7 +76,7 @@ impl AdminClient {
             (StatusCode::OK, Some(json)) => from_json(json).map(Some),
             // Only a 404 with JSON counts. One without JSON comes from some other server.
             (StatusCode::NOT_FOUND, Some(_)) => Ok(None),
-            (status, json) => Err(status_error(&self.address, status, json.as_ref())),
+            (status, json) => Err(status_error(&self.address, &path, status, json.as_ref())),
         }
     }
 
@@ -188,7 +188,12 @@ fn from_json<T: DeserializeOwned>(json: Value) -> Result<T, CliError> {
     serde_json::from_value(json).map_err(|_| CliError::unavailable(UNEXPECTED_RESPONSE))
 }
 
-fn status_error(address: &str, status: StatusCode, problem: Option<&Value>) -> CliError {
+fn status_error(
+    address: &str,
+    path: &str,
+    status: StatusCode,
+    problem: Option<&Value>,
+) -> CliError {
     let detail = problem
         .and_then(|problem| problem["detail"].as_str())
         .unwrap_or(UNEXPECTED_RESPONSE);
@@ -201,7 +206,7 @@ fn status_error(address: &str, status: StatusCode, problem: Option<&Value>) -> C
         | StatusCode::SERVICE_UNAVAILABLE
         | StatusCode::OK => Exit::Unavailable,
         // The instance has rejected the new configuration.
-        StatusCode::UNPROCESSABLE_ENTITY => Exit::Config,
+        StatusCode::UNPROCESSABLE_ENTITY if path.starts_with("/reload") => Exit::Config,
         _ => Exit::Failed,
     };
 

@@ -19,12 +19,13 @@ use oncegate_core::idempotency::{
 
 use super::change::Change;
 use crate::{
-    admin::{api_types::StateChange, audit::AuditEntry, error::ApiError, operator::Operator},
+    admin::{
+        Admin, api_types::StateChange, audit::AuditEntry, error::ApiError, operator::Operator,
+    },
     store::{
         Store, StoreError,
         retry::{RetriedSwap, swap_with_retry},
     },
-    telemetry::metrics::Metrics,
 };
 
 /// The timeout for [`swap_with_retry`], which keeps retrying for four times this long. The retries
@@ -69,14 +70,13 @@ impl Change {
     /// Applies the operator's request to one record, and writes the result to the audit log.
     pub(super) async fn apply(
         &self,
-        store: &Store,
-        metrics: &Metrics,
+        admin: &Admin,
         operator: Operator,
         record_id: RecordId,
     ) -> Result<StateChange, ApiError> {
         let mut audit = self.audit_entry(operator, record_id);
 
-        let read = store.read(&record_id).await;
+        let read = admin.store.read(&record_id).await;
         let current = match read {
             Ok(ref stored) => to_lookup(stored.as_ref()),
             Err(StoreError::Corrupt(_)) => Lookup::Unreadable,
@@ -94,7 +94,7 @@ impl Change {
         // holder can then no longer overwrite the record, and `check_applied` can recognize it.
         let operator_token = random_operator_token()?;
         let result = self
-            .check_and_write(store, &record_id, current, operator_token)
+            .check_and_write(admin, &record_id, current, operator_token)
             .await;
         let new_state = match result {
             Ok(new_state) => new_state,
@@ -108,7 +108,7 @@ impl Change {
         if let Lookup::Record(stored) = current
             && stored.is_outcome_unknown()
         {
-            metrics.record_operator_resolution(audit.route);
+            admin.metrics.record_operator_resolution(audit.route);
         }
 
         Ok(StateChange {
@@ -138,13 +138,18 @@ impl Change {
     /// Performs steps 2 and 3 on the `current` record.
     async fn check_and_write(
         &self,
-        store: &Store,
+        admin: &Admin,
         record_id: &RecordId,
         current: Lookup<'_>,
         operator_token: ClaimToken,
     ) -> Result<NewState, Failure> {
         let (expect, write) =
             operator::decide(&self.action, current, operator_token).map_err(Failure::NotAllowed)?;
+        if let Lookup::Record(stored) = current
+            && admin.is_webhook(&stored.record)
+        {
+            operator::check_for_webhook(&self.action).map_err(Failure::NotAllowed)?;
+        }
 
         // Every write that does not complete the record leads to its deletion.
         let new_state = match write.record().map(|record| &record.state) {
@@ -155,6 +160,7 @@ impl Change {
         };
 
         // `decide` returns `MarkUnknown` only for the forced release of a running request's claim.
+        let store = &admin.store;
         let last_swap = if let Write::MarkUnknown(claim) = &write {
             mark_unknown_and_delete(store, record_id, expect, &write, claim.token).await?
         } else {
@@ -269,7 +275,9 @@ impl Failure {
             Self::NotAllowed(ActionError::NotUnknown | ActionError::NotStoredError) => {
                 "record is in another state"
             }
-            Self::NotAllowed(ActionError::ResponseRequired) => "response required",
+            Self::NotAllowed(
+                ActionError::ResponseRequired | ActionError::AcknowledgementRequired,
+            ) => "response required",
             Self::Store(error) => describe_write_error(error),
             Self::ChangedConcurrently { .. } => "record changed concurrently",
         }

@@ -16,6 +16,7 @@ use oncegate_core::idempotency::{
 
 use crate::{
     admin::{
+        Admin,
         api_types::{RecordDetails, RecordInfo, RecordState, ResponseInfo},
         printable::printable,
     },
@@ -24,7 +25,12 @@ use crate::{
 
 const SHOWN_CALLER_BYTES: usize = 16;
 
-pub(super) fn details(id: &RecordId, stored: &StoredRecord, now: WallMillis) -> RecordDetails {
+pub(super) fn details(
+    admin: &Admin,
+    id: &RecordId,
+    stored: &StoredRecord,
+    now: WallMillis,
+) -> RecordDetails {
     let record = &stored.record;
     let resolver = record.token.resolver();
 
@@ -36,6 +42,7 @@ pub(super) fn details(id: &RecordId, stored: &StoredRecord, now: WallMillis) -> 
         cancelled: record.state.is_cancelled(),
         resolved_by_operator: resolver == Some(Resolver::Operator),
         resolved_by_probe: resolver == Some(Resolver::Probe),
+        webhook: admin.is_webhook(record),
     }
 }
 

@@ -119,7 +119,14 @@ impl Batch {
 
     fn read_and_compare(&self, id: RecordId, verdict: &Verdict) -> Result<RowResult, CliError> {
         let record = self.client.find_record::<RecordDetails>(id)?;
-        Ok(compare(verdict, record.as_ref()))
+        let result = compare(verdict, record.as_ref());
+
+        let is_webhook = record.is_some_and(|record| record.webhook);
+        let lacks_status = verdict.request.executed && verdict.request.status.is_none();
+        if result.category == RowCategory::Applicable && is_webhook && lacks_status {
+            return Ok(RowCategory::Failed.because(WEBHOOK_NEEDS_STATUS));
+        }
+        Ok(result)
     }
 
     fn resolve(&self, id: RecordId, verdict: &Verdict) -> Result<StateChange, CliError> {
@@ -206,6 +213,8 @@ impl RowCategory {
 
 const UNREADABLE: &str = "the record is unreadable; see `oncegate keys show`";
 const IN_PROGRESS: &str = "the request is still in progress";
+const WEBHOOK_NEEDS_STATUS: &str = "a webhook's sender retries until it gets a success; set \
+                                    `status` to 200, and `body` if the sender expects one";
 
 /// Compares `verdict` with its `record`, which may have changed or disappeared since the export.
 fn compare(verdict: &Verdict, record: Option<&RecordDetails>) -> RowResult {

@@ -103,7 +103,7 @@ pub(super) struct Resolve {
     #[arg(long, requires = "attempt")]
     stored_error: bool,
 
-    /// Status code to replay, 200 to 599
+    /// Status code to replay, 200 to 599. For a webhook, --executed needs a status, usually 200
     #[arg(long, value_name = "N", conflicts_with = "not_executed")]
     status: Option<u16>,
 

@@ -11,4 +11,5 @@ mod key_sources;
 mod keys;
 mod openapi;
 mod running_proxy;
+mod webhook_verdicts;
 mod wrong_guesses;

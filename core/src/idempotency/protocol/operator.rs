@@ -54,6 +54,21 @@ pub fn needs_replacement(status: u16) -> bool {
     (400..500).contains(&status)
 }
 
+/// Checks an `action` on a record of a route with the `webhook` preset.
+///
+/// # Errors
+/// Fails if the verdict "executed" has no response. Every redelivery would then get 409, so the
+/// sender would keep retrying, and a resolved record takes no second verdict.
+pub fn check_for_webhook(action: &OperatorAction) -> Result<(), ActionError> {
+    match action {
+        OperatorAction::Resolve(_, Resolution::Executed(None)) => {
+            Err(ActionError::AcknowledgementRequired)
+        }
+        OperatorAction::Resolve(_, Resolution::Executed(Some(_)) | Resolution::NotExecuted)
+        | OperatorAction::Release { .. } => Ok(()),
+    }
+}
+
 /// The actual outcome of an operation, as determined by an operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Resolution {
@@ -92,6 +107,8 @@ pub enum ActionError {
     NotStoredError,
     /// The verdict has no response, although the error [`needs_replacement`].
     ResponseRequired,
+    /// The verdict has no response, although the record is a [webhook's](check_for_webhook).
+    AcknowledgementRequired,
     /// The record cannot be decoded. Only a forced release is allowed.
     Unreadable,
 }
