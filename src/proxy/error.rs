@@ -236,7 +236,7 @@ fn still_running(policy: &Policy) -> Problem {
         .with_title("Outcome not yet known")
         .with_cause(cause::RESPONSE_TIMEOUT)
         .with_idempotency_status(IdempotencyStatus::InProgress)
-        .with_retry_after(retry_after(policy.response_timeout))
+        .with_retry_after(retry_after(policy.response_timeout, &policy.key))
 }
 
 pub(super) fn no_response(

@@ -220,13 +220,11 @@ impl Problem {
                 .with_status(policy.mismatch_status)
                 .with_idempotency_status(IdempotencyStatus::Mismatch),
             Rejection::InProgress { started_at } => {
-                // The client is asked to wait as long as the first request has run, from 1 to 30
-                // seconds.
                 let running_time = timestamp::now().since(*started_at);
                 Self::new(ProblemType::InProgress, detail::IN_PROGRESS)
                     .with_status(policy.conflict_status)
                     .with_idempotency_status(IdempotencyStatus::InProgress)
-                    .with_retry_after(retry_after(running_time))
+                    .with_retry_after(retry_after(running_time, &policy.key))
             }
             Rejection::OutcomeUnknown { since } => {
                 Self::outcome_unknown(&policy.unknown, &policy.key, *since)

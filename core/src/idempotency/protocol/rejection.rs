@@ -7,6 +7,7 @@ use serde::Serialize;
 
 use crate::idempotency::{
     identity::{caller::CallerError, key::KeyError},
+    policy::KeyRules,
     record::WallMillis,
 };
 
@@ -228,8 +229,17 @@ pub enum Overload {
 
 /// Returns the `Retry-After` seconds for an operation that has been running for `age`: the age
 /// itself, clamped between 1 and 30.
-pub fn retry_after(age: Duration) -> u64 {
-    age.as_secs().clamp(1, 30)
+///
+/// If clients have no key, it is also at most two thirds of `key.window`. The operation may end
+/// right after this answer, and a retry that arrives after the window executes again. Routes that
+/// also read a key are not limited, because shorter delays would use up their clients' retries.
+pub fn retry_after(age: Duration, key: &KeyRules) -> u64 {
+    let mut delay = age;
+    if key.has_only_request_hash() {
+        delay = delay.min(key.window.saturating_mul(2) / 3);
+    }
+
+    delay.as_secs().clamp(1, 30)
 }
 
 /// The `error` member of a problem response.
@@ -274,6 +284,7 @@ impl From<StatusCode> for SdkCategory {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::idempotency::policy::KeySource;
 
     #[test]
     fn retry_after_is_age_clamped_to_1_through_30_seconds() {
@@ -288,7 +299,30 @@ mod tests {
             (3_600_000, 30),
         ] {
             let age = Duration::from_millis(age_millis);
-            assert_eq!(retry_after(age), seconds, "{age_millis} ms");
+            let key = KeyRules::default();
+            assert_eq!(retry_after(age, &key), seconds, "{age_millis} ms");
+        }
+    }
+
+    #[test]
+    fn retry_after_without_a_key_is_at_most_two_thirds_of_the_window() {
+        for (age_secs, window_millis, seconds) in [
+            (60, 100, 1),
+            (60, 2_999, 1),
+            (60, 3_000, 2),
+            (60, 10_000, 6),
+            (5, 10_000, 5),
+            (60, 44_999, 29),
+            (60, 45_000, 30),
+            (60, 600_000, 30),
+        ] {
+            let key = KeyRules {
+                sources: vec![KeySource::RequestHash],
+                window: Duration::from_millis(window_millis),
+                ..KeyRules::default()
+            };
+            let age = Duration::from_secs(age_secs);
+            assert_eq!(retry_after(age, &key), seconds, "{window_millis} ms");
         }
     }
 }

@@ -5,4 +5,5 @@ mod conflict_status;
 mod content_coding;
 mod echo;
 mod replay;
+mod retry_after;
 mod waiting;
