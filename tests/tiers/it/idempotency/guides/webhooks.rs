@@ -15,7 +15,7 @@ use crate::support::{
     metrics::Scrape,
     page::Page,
     proxy::{Proxy, run_cli},
-    repo::{code_blocks, read_repo_file},
+    repo::{code_blocks, inline_code, read_repo_file},
     report,
     scripts::execute_and_disconnect,
     shadow::{PAY, send_and_count, shadow_stats},
@@ -215,6 +215,24 @@ fn lost_response_follows_the_unknown_policy() {
             assert_eq!(upstream.executions_total(), 1);
         }
     }
+}
+
+/// A handler can send its status, and then crash before it has handled the event.
+#[test]
+fn truncated_200_is_not_acknowledged() {
+    let (upstream, proxy) = Sender::Stripe.start();
+    upstream.set_script(Script::on_request(|exchange| {
+        exchange.send(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n");
+        exchange.close();
+    }));
+
+    // The first response can be cut off too, so the test does not parse it.
+    let _first = Sender::Stripe.delivery(1).begin(proxy.address());
+    proxy.wait_event("request");
+
+    let redelivery = proxy.send(&Sender::Stripe.delivery(2));
+    redelivery.assert_problem(409, "response-not-stored", "executed");
+    assert_eq!(upstream.requests().len(), 1);
 }
 
 #[test]
@@ -862,12 +880,98 @@ fn other_recipe_does_not_replay_the_secret_of_a_handshake_to_a_stranger() {
     assert_eq!(upstream.executions_total(), 2);
 }
 
+/// Returns the code in the guide's row for a kind of sender that starts with `prefix`.
+fn printed_for_sender(kind: &str, prefix: &str) -> String {
+    let guide = Page::guide("webhooks").text;
+    let start = format!("| {kind}");
+    let row = guide.lines().find(|line| line.starts_with(&start)).unwrap();
+
+    let code = inline_code(row).find(|code| code.starts_with(prefix));
+    code.unwrap().to_owned()
+}
+
+/// Returns `other-webhooks` for a sender that has its ID in `field`, and no header for the type.
+fn other_recipe_with_id(field: &str) -> String {
+    recipe("other")
+        .replace(r#", "header:X-Event-Type""#, "")
+        .replace("header:X-Event-Id", field)
+}
+
+#[test]
+fn repeated_array_runs_once_but_another_with_the_same_first_event_runs_too() {
+    for (prefix, start, end) in [("json:/0", "[", "]"), ("json:/e", r#"{"events":["#, "]}")] {
+        let upstream = Upstream::payments();
+        let route = other_recipe_with_id(&printed_for_sender("Sends an array", prefix));
+        let proxy = Proxy::builder(&upstream).route(&route).start();
+
+        for status in ["executed", "replayed"] {
+            for events in [r#"{"id":"A"}"#, r#"{"id":"A"},{"id":"B"}"#] {
+                let array = Req::post("/webhooks/other").body(format!("{start}{events}{end}"));
+                proxy.send(&array).assert_marked(201, status);
+            }
+        }
+
+        assert_eq!(upstream.executions_total(), 2);
+        assert_eq!(proxy.log_count("inside an array"), 0);
+    }
+}
+
+#[test]
+fn identical_notices_without_an_id_both_run() {
+    for (field, body) in [
+        ("header:X-Event-Id", r#"{"changed": "orders"}"#),
+        ("json:/id", r#"{"changed": "orders"}"#),
+        ("json:/0/id", r#"[{"changed": "orders"}]"#),
+    ] {
+        let upstream = Upstream::payments();
+        let route = other_recipe_with_id(field);
+        let proxy = Proxy::builder(&upstream).route(&route).start();
+
+        for _notice in 0..2 {
+            let notice = Req::post("/webhooks/other").body(body);
+            proxy.send(&notice).assert_unmarked(201);
+        }
+        assert_eq!(upstream.executions_total(), 2);
+    }
+}
+
+#[test]
+fn other_senders_event_runs_again_until_it_gets_the_answer_that_its_sender_needs() {
+    let upstream = Upstream::start(answer(&[], "fail"));
+    let outcome = printed_for_sender("Needs a certain answer", "outcome =");
+    let route = recipe("other").replace(r#"outcome = "webhook""#, &outcome);
+    let proxy = Proxy::builder(&upstream).route(&route).start();
+    let delivery = other_delivery("1", "created", "{}");
+
+    proxy.send(&delivery).assert_released(200);
+
+    upstream.set_script(acknowledge("success"));
+    proxy.send(&delivery).assert_executed(200);
+    proxy.send(&delivery).assert_replayed(200);
+    assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
+fn impatient_senders_event_does_not_wait_for_a_verdict() {
+    let upstream = Upstream::start(execute_and_disconnect());
+    let setting = printed_for_sender("Gives up within minutes", "unknown");
+    let route = format!("{}\n{setting}", recipe("other"));
+    let proxy = Proxy::builder(&upstream).route(&route).start();
+    let delivery = other_delivery("1", "created", "{}");
+    proxy
+        .send(&delivery)
+        .assert_problem(502, "outcome-unknown", "unknown");
+
+    upstream.set_script(Script::pay());
+    proxy.send(&delivery).assert_executed(201);
+    proxy.send(&delivery).assert_replayed(201);
+    assert_eq!(upstream.executions_total(), 2);
+}
+
 #[test]
 fn other_recipe_with_an_id_in_the_body_refuses_another_format() {
     let upstream = Upstream::payments();
-    let route = recipe("other")
-        .replace(r#", "header:X-Event-Type""#, "")
-        .replace("header:X-Event-Id", "json:/id");
+    let route = other_recipe_with_id("json:/id");
     let proxy = Proxy::builder(&upstream).route(&route).start();
 
     proxy.send(&event("/webhooks/other")).assert_executed(201);
@@ -893,9 +997,9 @@ fn other_senders_event_runs_again_after_the_printed_release() {
     let proxy = Proxy::builder(&upstream).route(&route).start();
 
     let delivery = event("/webhooks/other")
-        .header("X-WC-Webhook-Delivery-ID", "delivery-1")
-        .header("X-WC-Webhook-Topic", "order.created")
-        .header("X-WC-Webhook-Source", "https://shop.example/");
+        .header("ce-id", "delivery-1")
+        .header("ce-type", "order.created")
+        .header("ce-source", "https://shop.example/");
     proxy.send(&delivery).assert_executed(201);
     proxy.send(&delivery).assert_replayed(201);
 
