@@ -217,9 +217,9 @@ fn check_request_hash(hash_span: Option<&Span>, rules: &Rules, file: &ConfigFile
     if uniqueness.value == Uniqueness::Global && is_inherited {
         let span = later_span(hash_span, uniqueness.span.as_ref());
         let message = "a route with `request-hash` cannot inherit `key.uniqueness = \"global\"`";
-        let hint = "identical requests from different callers would conflict; set \
-                    `key.uniqueness` on the route, to `global` only if each caller's requests \
-                    contain a token of their own";
+        let hint = "identical requests from different callers would conflict; add \
+                    `key.uniqueness = \"caller\"` to the route, or \"global\" if each caller's \
+                    requests contain a token of their own";
         sink.error(span, message).hint(hint);
     }
 
@@ -401,6 +401,10 @@ mod tests {
         };
         assert_eq!(errors.0.len(), 1, "{errors}");
         assert!(errors.0[0].message.contains("cannot inherit"), "{errors}");
+
+        let remedy = r#"key.uniqueness = "caller""#;
+        assert!(errors.to_string().contains(remedy), "{errors}");
+        load(global, &format!("{route}\n{remedy}")).unwrap();
     }
 
     #[test]
