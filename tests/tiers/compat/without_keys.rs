@@ -62,7 +62,7 @@ impl Shop {
 }
 
 fn guide() -> Page {
-    Page::guide("without-keys")
+    Page::guide("without-keys").without("If you already enforce")
 }
 
 #[test]

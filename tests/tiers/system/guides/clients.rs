@@ -3,7 +3,10 @@
 use std::env;
 
 use super::terminal::Terminal;
-use crate::support::page::Page;
+use crate::support::{
+    forms_guide,
+    page::{CONFIG_FILE, Page},
+};
 
 /// Follows a guide that sets up its own example, and must make `payments` payments.
 fn follow(page: &Page, payments: usize) {
@@ -102,9 +105,16 @@ fn checkout_page_pays_once_in_chromium() {
     terminal.expect_payments(2);
 }
 
+/// The section that replaces the steps of the guide for clients without keys.
+const ALREADY_ENFORCING: &str = "If you already enforce";
+
+fn without_keys_example() -> Page {
+    Page::guide("without-keys").without(ALREADY_ENFORCING)
+}
+
 #[test]
 fn client_without_a_key_orders_once_after_the_trial() {
-    let page = Page::guide("without-keys");
+    let page = without_keys_example();
 
     // The trial makes three payments, and the check two.
     follow(&page, 5);
@@ -113,7 +123,7 @@ fn client_without_a_key_orders_once_after_the_trial() {
 
 #[test]
 fn order_without_a_key_is_refused_after_a_crash_until_its_record_is_released() {
-    let page = Page::guide("without-keys").without("Choose what happens after an error");
+    let page = without_keys_example().without("Choose what happens after an error");
     let after_crash = page.section("After a crash");
     let [list, release] = &after_crash.blocks().collect::<Vec<_>>()[..] else {
         panic!("the section should have two blocks");
@@ -134,6 +144,72 @@ fn order_without_a_key_is_refused_after_a_crash_until_its_record_is_released() {
 
     terminal.expect(order, "HTTP/1.1 502 Bad Gateway");
     terminal.expect_payments(7);
+}
+
+/// Returns a command that pays for `order`. `options` are further arguments for curl.
+fn payment(token: &str, order: &str, options: &str) -> String {
+    format!(
+        r#"curl -si http://127.0.0.1:8080/api/payments -H 'Authorization: Bearer {token}' \
+            -d '{{"order_id": "{order}", "amount": 1}}' {options}"#
+    )
+}
+
+/// Pays for `order`, and retries with the same token and with a new one.
+fn expect_one_payment(terminal: &mut Terminal, order: &str, options: &str) {
+    for (token, status) in [
+        ("alice", "executed"),
+        ("alice", "replayed"),
+        ("alice-refreshed", "replayed"),
+    ] {
+        let expected = format!("Idempotency-Status: {status}");
+        terminal.expect(&payment(token, order, options), &expected);
+    }
+}
+
+fn expect_one_payment_with_key(terminal: &mut Terminal, key: &str) {
+    expect_one_payment(terminal, key, &format!("-H 'Idempotency-Key: {key}'"));
+}
+
+#[test]
+fn clients_with_keys_stay_protected_while_a_route_without_keys_is_added() {
+    let section = Page::guide("without-keys").section(ALREADY_ENFORCING);
+    let mut terminal = Terminal::with_own_oncegate();
+    expect_one_payment_with_key(&mut terminal, "earlier");
+
+    for (step, block) in section.blocks().enumerate() {
+        terminal.follow_block(&block);
+        expect_one_payment_with_key(&mut terminal, &format!("step-{step}"));
+    }
+    expect_one_payment(&mut terminal, "without-key", "");
+
+    let earlier_retry = payment("alice", "earlier", "-H 'Idempotency-Key: earlier'");
+    terminal.expect(&earlier_retry, "HTTP/1.1 422 …");
+    terminal.expect_payments(section.blocks().count() + 2);
+}
+
+#[test]
+fn clients_with_keys_stay_protected_while_a_form_is_added() {
+    let page = Page::guide("html-forms").replace("pay_3", "pay_…");
+    let mut terminal = Terminal::open();
+    terminal.follow(&Page::guide("webhooks").section("Set up an example"));
+
+    let file = terminal.file(CONFIG_FILE);
+    let route = forms_guide::route();
+    terminal.write(
+        CONFIG_FILE,
+        &format!("{file}[[route]]\n{route}mode = \"shadow\"\n"),
+    );
+    terminal.run("oncegate reload");
+
+    for (step, title) in ["Make a trial", "Enforce", "Check that it works"]
+        .into_iter()
+        .enumerate()
+    {
+        terminal.follow(&page.section(title));
+        expect_one_payment_with_key(&mut terminal, &format!("step-{step}"));
+    }
+    // The guide makes three orders, and each step one payment.
+    terminal.expect_payments(6);
 }
 
 #[test]

@@ -95,7 +95,7 @@ impl Terminal {
         }
     }
 
-    fn follow_block(&mut self, block: &Block) {
+    pub(super) fn follow_block(&mut self, block: &Block) {
         match (block.language, block.label) {
             ("sh", None) => self.expect(&format!("set -e\n{}", block.text), ""),
             ("sh", Some(label)) if let Some(name) = label.strip_prefix("server=") => {
