@@ -16,6 +16,16 @@ export function svgElement(tag, attributes, ...children) {
   return fill(document.createElementNS("http://www.w3.org/2000/svg", tag), attributes, children);
 }
 
+/**
+ * Fills the notice with this `id`, and scrolls to it unless it is empty. Use this for every answer
+ * to an action, because the operator may be far down a list or have a small window. Moving the
+ * focus can scroll too, so do that first.
+ */
+export function showNotice(id, ...children) {
+  byId(id).replaceChildren(...children);
+  byId(id).scrollIntoView({ block: "nearest" });
+}
+
 /** Splits `text` into nodes, with the parts between backticks as code. */
 export function withCode(text) {
   return text.split("`").map((part, index) => (index % 2 ? element("code", {}, part) : part));

@@ -1,13 +1,15 @@
 // The console's entry point. It handles sign-in, navigation and polling.
 
 import { forgetToken, isReadOnly, request, storeRole, storeToken, storedToken } from "./api.js";
-import { byId } from "./dom.js";
+import { byId, showNotice } from "./dom.js";
 import { POLL_SECONDS, refreshOverview } from "./overview.js";
 import { closeRecords, isRecordsPage, openRecords } from "./records.js";
 
 const PRINTABLE_ASCII = /^[!-~]+$/;
 
 let pollTimer;
+
+const currentLink = (menuId) => byId(menuId).querySelector("[aria-current=true]");
 
 /** Returns the name of the page to show, or null if the operator has not signed in. */
 function currentPage() {
@@ -33,9 +35,18 @@ function showPage() {
   }
   for (const dialog of document.querySelectorAll("dialog")) dialog.close();
 
+  // The browser would move the focus from a hidden element to the body.
   if (!page) byId("token").focus();
+  else if (document.activeElement.closest("[hidden]")) currentLink("nav").focus();
+
   if (page === "records") openRecords(location.hash);
   else closeRecords();
+  document.title = `${pageTitle(page)} · oncegate`;
+}
+
+function pageTitle(page) {
+  if (page === "records") return `Records: ${currentLink("views").textContent}`;
+  return page ? "Overview" : "Sign in";
 }
 
 async function poll() {
@@ -60,8 +71,8 @@ byId("sign-in").addEventListener("submit", async (event) => {
     storeRole(role);
     storeToken(token);
   } catch (error) {
-    byId("sign-in-error").textContent = error.message;
     byId("token").select();
+    showNotice("sign-in-error", error.message);
     return;
   }
 
@@ -78,8 +89,8 @@ byId("sign-out").addEventListener("click", () => {
 
 addEventListener("unauthorized", () => {
   forgetToken();
-  byId("sign-in-error").textContent = "The admin token is no longer valid. Sign in again.";
   showPage();
+  showNotice("sign-in-error", "The admin token is no longer valid. Sign in again.");
 });
 addEventListener("hashchange", showPage);
 addEventListener("resolved", refreshOverview);

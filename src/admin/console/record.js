@@ -1,7 +1,7 @@
 // Describes one record, and shows the details dialog.
 
 import { findRecord, isReadOnly, request } from "./api.js";
-import { absoluteTime, byId, element, routeLabel, untrusted, untrustedBlock } from "./dom.js";
+import { absoluteTime, byId, element, routeLabel, showNotice, untrusted, untrustedBlock } from "./dom.js";
 
 const UNKNOWN_CAUSES = {
   response_lost: "no answer",
@@ -113,15 +113,21 @@ function responseButton(record) {
   const button = element("button", { type: "button" }, "Show the response");
   button.addEventListener("click", async () => {
     button.disabled = true;
+
+    let answer;
     try {
       const response = await request(`records/${record.id}/response`);
       if ((await findRecord(record.id))?.attempt !== record.attempt) {
         throw new Error("The record has changed since it was listed. Search for it again.");
       }
-      button.replaceWith(responseView(response));
+      answer = responseView(response);
     } catch (error) {
-      button.replaceWith(element("p", { class: "notice error", role: "alert" }, error.message));
+      answer = element("p", { class: "notice error", role: "alert" }, error.message);
     }
+    if (!button.isConnected) return;
+
+    showNotice("details-response", answer);
+    byId("details-response").focus({ preventScroll: true });
   });
   return button;
 }

@@ -5,7 +5,7 @@
 // to records that the operator has not checked.
 
 import { findRecord } from "./api.js";
-import { byId, countRecords } from "./dom.js";
+import { byId, countRecords, showNotice } from "./dom.js";
 import { RECORD_PREFIX, isResolvable, showDetails } from "./record.js";
 import { confirmResolution } from "./resolve.js";
 import { isRecordId, listWarning, matchingPages, parseList, pastedList, unreadableWarning } from "./search.js";
@@ -93,13 +93,13 @@ export function openRecords(hash) {
 }
 
 function openView(hash) {
+  clearVerdictResults();
   viewHash = hash;
   for (const link of byId("views").children) link.ariaCurrent = link.hash === hash;
   byId("view-description").textContent = view().description;
   byId("start").textContent = view().isScan ? "Search" : "Refresh";
 
   if (isRecordId(search.value.trim())) search.value = "";
-  clearVerdictResults();
   resetSearch();
 }
 
@@ -119,7 +119,7 @@ async function openRecord(hash) {
     openedRecord = record;
     showDetails(record);
   } else {
-    byId("record-error").textContent = failure;
+    showNotice("record-error", failure);
   }
 }
 
@@ -142,12 +142,15 @@ function resetSearch(delayMs = 0) {
 
 /** Stops any load, and empties the page. */
 export function closeRecords() {
+  clearVerdictResults();
   viewHash = null;
   discardSearch();
-  clearVerdictResults();
 }
 
 function clearVerdictResults() {
+  // Results that arrived while another page was shown have not been seen yet.
+  if (!viewHash) return;
+
   byId("resolved").textContent = "";
   byId("failures").replaceChildren();
 }
@@ -175,7 +178,7 @@ async function loadById(id, signal) {
 
   const hint = "To search for it as a reference, put it in double quotes.";
   addRows(record ? [record] : []);
-  showStatus({ placeholder: `No record has this ID. ${NO_RECORD} ${hint}` });
+  showStatus({ noMatch: `No record has this ID. ${NO_RECORD} ${hint}` });
 }
 
 async function loadMatches(query, signal) {
@@ -193,7 +196,7 @@ async function loadMatches(query, signal) {
     addRows(page.records);
     scanned += page.scanned;
     unreadable += page.unreadable_references;
-    byId("unreadable").textContent = unreadableWarning(unreadable, "a search can miss a match");
+    showUnreadable(unreadable);
 
     if (page.cursor && listedRecords().length >= ROW_LIMIT) {
       const warning = "There may be more records. Narrow the search, or resolve these first.";
@@ -207,9 +210,16 @@ async function loadMatches(query, signal) {
   const records = listedRecords();
   showStatus({
     progress: progress() && `${progress()}. The search has finished.`,
-    placeholder: records.length ? "" : noMatchText(query, list),
+    noMatch: noMatchText(query, list),
     warning: list && records.length ? listWarning(list, records) : "",
   });
+}
+
+/** Scrolls only for the first count, because the operator may be selecting rows during a scan. */
+function showUnreadable(count) {
+  const warning = unreadableWarning(count, "a search can miss a match");
+  if (byId("unreadable").textContent) byId("unreadable").textContent = warning;
+  else showNotice("unreadable", warning);
 }
 
 function noMatchText(query, list) {
@@ -222,13 +232,20 @@ function noMatchText(query, list) {
   return sentences.join(" ");
 }
 
-/** Sets the messages above the table. `placeholder` appears only if the table has no rows. */
-function showStatus({ progress = "", placeholder = "", warning = "", error = "", canStop }) {
-  byId("scanned").textContent = progress;
-  byId("records-placeholder").textContent = listedRecords().length ? "" : placeholder;
-  byId("records-warning").textContent = warning;
-  byId("records-error").textContent = error;
+/**
+ * Sets the messages above the table. If it has no rows, `placeholder` appears until a search has
+ * finished, and `noMatch` afterwards.
+ */
+function showStatus({ progress = "", placeholder = "", noMatch = "", warning = "", error = "", canStop }) {
   byId("stop").hidden = !canStop;
+  byId("scanned").textContent = progress;
+
+  if (listedRecords().length) byId("records-placeholder").textContent = "";
+  else if (noMatch) showNotice("records-placeholder", noMatch);
+  else byId("records-placeholder").textContent = placeholder;
+
+  showNotice("records-warning", warning);
+  showNotice("records-error", error);
 }
 
 /** Replaces the rows of `records` with what the store has now, without another scan. */
@@ -249,7 +266,7 @@ async function reread(records) {
       if (record && (record.attempt === attempt || !isResolvable(record))) addRows([record]);
     }
   } catch (error) {
-    if (!signal.aborted) byId("records-error").textContent = listError(error);
+    if (!signal.aborted) showNotice("records-error", listError(error));
   }
 }
 
@@ -275,9 +292,10 @@ byId("details").addEventListener("submit", (event) => {
 
 byId("stop").addEventListener("click", () => {
   stopLoading();
+  search.focus();
+
   const warning = "The search was stopped, so there may be matches that it has not found.";
   showStatus({ progress: byId("scanned").textContent, warning });
-  search.focus();
 });
 
 search.addEventListener("input", () => resetSearch(SEARCH_DELAY_MS));
@@ -308,10 +326,19 @@ addEventListener("keydown", (event) => {
   search.select();
 });
 
-addEventListener("resolved", ({ detail: records }) => {
+addEventListener("resolved", ({ detail: { changed, isComplete } }) => {
   if (!viewHash) return;
 
   search.focus();
-  if (view().isScan) reread(records);
-  else load();
+
+  // The other records of an incomplete batch keep their rows and their selection. Loading the list
+  // again would remove them if the admin API is still unreachable.
+  if (view().isScan) reread(changed);
+  else if (isComplete) load();
+  else removeRows(changed);
 });
+
+// The toolbar wraps, so only a measurement tells the style sheet how much of the window it covers.
+new ResizeObserver(([{ target }]) => {
+  document.documentElement.style.setProperty("--toolbar-height", `${target.offsetHeight}px`);
+}).observe(byId("search-form"));

@@ -1,8 +1,9 @@
 // The confirmation dialog that resolves records. It fires `resolved` on the window when it has
-// finished, with those records as `detail`.
+// finished. In `detail`, `changed` has the records that are no longer as they were listed, and
+// `isComplete` says whether those are all of them.
 
-import { recordPages, request } from "./api.js";
-import { byId, countRecords, element, untrusted } from "./dom.js";
+import { recordPages, request, storedToken } from "./api.js";
+import { byId, countRecords, element, showNotice, untrusted, withCode } from "./dom.js";
 import { displayName, isStoredRejection, referenceValues } from "./record.js";
 import { findsParts, unreadableWarning } from "./search.js";
 
@@ -12,10 +13,15 @@ const RECORD_CHANGED =
 
 const NEEDS_RESPONSE = "The API answered with a 4xx. Enter the response that retries should get instead.";
 
+const OTHER_BODY = "For a body that is not JSON, use `oncegate keys resolve`.";
+
 const dialog = byId("resolve");
 const fields = byId("resolve-fields");
 
-/** The `records` and the `executed` verdict that the dialog asks the operator to confirm. */
+/**
+ * The `records` and the `executed` verdict that the dialog asks the operator to confirm, and the
+ * `viewHash` of the view that lists them.
+ */
 let pending;
 
 const verdictName = (executed) => (executed ? "executed" : "not executed");
@@ -30,7 +36,7 @@ export function confirmResolution(records, executed) {
     return;
   }
 
-  pending = { records, executed };
+  pending = { records, executed, viewHash: location.hash };
   byId("resolve-form").reset();
 
   const action = `Mark ${countRecords(records.length)} as ${verdictName(executed)}`;
@@ -85,7 +91,7 @@ function updateForm() {
     if (body) JSON.parse(body);
     byId("body").setCustomValidity("");
   } catch (error) {
-    byId("body").setCustomValidity(error.message);
+    byId("body").setCustomValidity(`${OTHER_BODY} ${error.message}`);
   }
 }
 
@@ -105,11 +111,15 @@ function consequence(executed, status, body) {
 }
 
 /**
- * Resolves the records one by one, and shows the results. `change` has the members that all of the
- * requests share. A record that has changed is skipped, and any other error ends the batch.
+ * Resolves the records one by one. `change` has the members that all of the requests share. A
+ * record that has changed or needs a status is skipped, and any other error ends the batch.
+ *
+ * Returns the number of `resolved` records, the list items of the `failures`, and the records that
+ * have `changed`, through this verdict or otherwise.
  */
 async function resolveAll({ records, executed }, change) {
   const failures = [];
+  const changed = [];
   let resolved = 0;
 
   for (const [index, record] of records.entries()) {
@@ -122,28 +132,44 @@ async function resolveAll({ records, executed }, change) {
     try {
       await request(`records/${record.id}/resolve`, { body });
       resolved += 1;
+      changed.push(record);
     } catch (error) {
       const hasChanged = error.status === 404 || error.status === 409;
       if (hasChanged) {
         failures.push(failureItem(record, RECORD_CHANGED));
+        changed.push(record);
         continue;
       }
 
+      const needsStatus = error.status === 422;
+      if (needsStatus) {
+        failures.push(failureItem(record, `${error.message} ${OTHER_BODY}`));
+        continue;
+      }
+
+      // This failure comes first, because the end of a long list is out of sight.
       const remaining = countRecords(records.length - index);
       const message = `${error.message} Stopped with ${remaining} unconfirmed.`;
-      failures.push(failureItem(record, message));
+      failures.unshift(failureItem(record, message));
       break;
     }
   }
 
+  return { resolved, failures, changed };
+}
+
+function showResults({ executed, viewHash }, resolved, failures) {
   const summary = `Marked ${countRecords(resolved)} as ${verdictName(executed)}.`;
-  byId("resolved").textContent = resolved ? summary : "";
-  byId("failures").replaceChildren(...failures);
+  showNotice("resolved", resolved ? summary : "");
+  showNotice("failures", ...failures);
+
+  // The operator may have gone to another page while the batch was running.
+  if (failures.length && byId("records-page").hidden) location.hash = viewHash;
 }
 
 function failureItem(record, message) {
   const name = element("strong", {}, untrusted(displayName(record)));
-  return element("li", {}, name, `: ${message}`);
+  return element("li", {}, name, ": ", ...withCode(message));
 }
 
 function normalizedReferences(record) {
@@ -212,6 +238,17 @@ async function checkReferences(records) {
   return { refusal };
 }
 
+function showRefusal(refusal) {
+  // The sign-in page already says that the token was refused.
+  if (!storedToken()) return;
+
+  // The operator may have closed the dialog during the check.
+  if (!dialog.open) dialog.showModal();
+
+  showNotice("resolve-error", refusal);
+  byId("resolve-error").focus({ preventScroll: true });
+}
+
 function setBusy(isBusy) {
   fields.disabled = isBusy;
   byId("progress").hidden = !isBusy;
@@ -221,13 +258,14 @@ dialog.addEventListener("submit", async (event) => {
   event.preventDefault();
   const status = byId("status").value;
   const body = byId("body").value;
+  byId("resolve-error").textContent = "";
   setBusy(true);
 
   const needsCheck = status && !byId("force").checked;
-  const { refusal = "", warning } = needsCheck ? await checkReferences(pending.records) : {};
-  byId("resolve-error").textContent = refusal;
+  const { refusal, warning } = needsCheck ? await checkReferences(pending.records) : {};
   if (refusal) {
     setBusy(false);
+    showRefusal(refusal);
     return;
   }
 
@@ -237,12 +275,16 @@ dialog.addEventListener("submit", async (event) => {
     change.body = body;
     change.content_type = "application/json";
   }
-  await resolveAll(pending, change);
-  if (warning) byId("failures").append(element("li", {}, warning));
+  const { resolved, failures, changed } = await resolveAll(pending, change);
+  if (warning) failures.push(element("li", {}, warning));
 
   setBusy(false);
   dialog.close();
-  dispatchEvent(new CustomEvent("resolved", { detail: pending.records }));
+
+  // The results come last, because the listeners change the list and move the focus.
+  const isComplete = changed.length === pending.records.length;
+  dispatchEvent(new CustomEvent("resolved", { detail: { changed, isComplete } }));
+  showResults(pending, resolved, failures);
 });
 dialog.addEventListener("input", updateForm);
 byId("cancel").addEventListener("click", () => dialog.close());

@@ -9,6 +9,7 @@ import {
   pluralize,
   relativeTime,
   routeLabel,
+  showNotice,
   untrusted,
 } from "./dom.js";
 import { displayName, isResolvable, recordUrl, referenceValues, references, shortId, stateBadge } from "./record.js";
@@ -144,7 +145,7 @@ byId("copy").addEventListener("click", ({ target }) => {
 
   const isCopied = copyText(copiedList(values), target);
   byId("copied").className = `notice ${isCopied && !omitted ? "success" : "warning"}`;
-  byId("copied").textContent = isCopied ? message : "The browser did not allow the page to copy.";
+  showNotice("copied", isCopied ? message : "The browser did not allow the page to copy.");
 });
 
 byId("selected-executed").addEventListener("click", () => confirmResolution(selectedRecords(), true));
