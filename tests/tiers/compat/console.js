@@ -1,15 +1,23 @@
 // The browser side of console.rs. Usage: node console.js SCENARIO URL TOKEN SCREENSHOT_DIR ARGUMENT
 
 const assert = require("node:assert/strict");
+const axe = require("axe-core");
 const { launch } = require("./browser.js");
 
 const [scenario, url, token, screenshotDir, argument] = process.argv.slice(2);
+
+const DESKTOP = { width: 1240, height: 720 };
+const PHONE = { width: 390, height: 664 };
+/** The toolbar takes three lines at this width. */
+const NARROW = { width: 600, height: 600 };
+/** A window of 1280 by 720 pixels at 200% zoom. */
+const ZOOMED = { width: 640, height: 360 };
 
 /** Events that fail any scenario. */
 const violations = [];
 
 async function open(browser, options = {}) {
-  const page = await browser.newPage({ viewport: { width: 1240, height: 720 }, locale: "en-US", ...options });
+  const page = await browser.newPage({ viewport: DESKTOP, locale: "en-US", ...options });
   page.on("pageerror", (error) => violations.push(error.stack));
   page.on("dialog", (dialog) => violations.push(`a script opened ${dialog.type()}`));
   page.on("console", (message) => /Content Security Policy/.test(message.text()) && violations.push(message.text()));
@@ -145,7 +153,305 @@ async function listView(page, view, count) {
   await page.locator("#rows tr").nth(count - 1).waitFor();
 }
 
+const focused = (page) => page.locator(":focus");
+const expectFocus = (locator) => locator.and(focused(locator.page())).waitFor();
+
+/** Asserts that the top and the bottom of `locator` are in the window, and that nothing covers them. */
+async function expectInView(locator) {
+  await locator.waitFor();
+  const isInView = await locator.evaluate((node) => {
+    const { left, width, top, bottom } = node.getBoundingClientRect();
+    return [top + 2, bottom - 2].every((y) => node.contains(document.elementFromPoint(left + width / 2, y)));
+  });
+  assert.ok(isInView, `${locator} is out of sight in ${JSON.stringify(locator.page().viewportSize())}`);
+}
+
+const scrollToRow = (page, number) =>
+  page.locator(`#rows tr:nth-child(${number})`).evaluate((row) => row.scrollIntoView({ block: "center" }));
+
+/** Asserts that axe finds no violation of WCAG 2.2 AA, in light and in dark. */
+async function expectAccessible(page) {
+  const tags = ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa", "wcag22aa"];
+  const options = { runOnly: tags, rules: { "empty-table-header": { enabled: true } } };
+  await page.evaluate(axe.source);
+
+  for (const colorScheme of ["dark", "light"]) {
+    await page.emulateMedia({ colorScheme });
+    const results = await page.evaluate((options) => axe.run(options), options);
+    const found = results.violations.flatMap(({ id, nodes }) => nodes.map((node) => `${id}: ${node.html}`));
+    assert.deepEqual(found, [], `${await page.title()}, ${colorScheme}:\n${found.join("\n")}`);
+  }
+}
+
+/** Returns the computed `property` of a node, or of one of its pseudo-elements. */
+const style = (locator, property, pseudo) =>
+  locator.evaluate((node, [property, pseudo]) => getComputedStyle(node, pseudo)[property], [property, pseudo]);
+
+/** Returns the relative luminance, as WCAG defines it, of a color in the form `rgb(r, g, b)`. */
+function luminance(color) {
+  const channels = color.match(/^rgb\((\d+), (\d+), (\d+)\)$/).slice(1);
+  const [red, green, blue] = channels
+    .map((channel) => channel / 255)
+    .map((value) => (value <= 0.04045 ? value / 12.92 : ((value + 0.055) / 1.055) ** 2.4));
+  return 0.2126 * red + 0.7152 * green + 0.0722 * blue;
+}
+
+function expectContrast(first, second, minimum) {
+  const [darker, lighter] = [first, second].map(luminance).sort((a, b) => a - b);
+  const ratio = (lighter + 0.05) / (darker + 0.05);
+  assert.ok(ratio >= minimum, `${first} on ${second} has a contrast of ${ratio.toFixed(2)}`);
+}
+
 const scenarios = {
+  async failedVerdict(browser) {
+    const page = await open(browser);
+    await signIn(page);
+    await listView(page, argument, 40);
+    await page.getByLabel("Select order-25").check();
+    const confirm = async () => {
+      await page.getByLabel("Reason").fill("checked the ledger");
+      await press(page, "Enter");
+      await page.locator("#resolve").waitFor({ state: "hidden" });
+    };
+
+    // The verdict starts in the row's details, because the toolbar is out of sight in a low window.
+    await page.route("**", (route) => route.abort());
+    for (const viewport of [DESKTOP, NARROW, PHONE, ZOOMED]) {
+      await page.setViewportSize(viewport);
+      await page.locator("#rows tr", { hasText: "order-25" }).getByTitle("Show details").click();
+      await page.locator("#details").getByRole("button", { name: "Mark as not executed" }).click();
+      await confirm();
+
+      await expectInView(page.locator("#failures", { hasText: "order-25: oncegate did not respond." }));
+      await screenshot(page, `failed-verdict-${viewport.width}`);
+      assert.equal(await page.locator("#selection").textContent(), "1 of 40 records selected");
+    }
+    await page.unroute("**");
+
+    await page.setViewportSize(DESKTOP);
+    await scrollToRow(page, 25);
+    await button(page, "Copy references").click();
+    await expectInView(page.getByText("Copied 40 references."));
+
+    await scrollToRow(page, 25);
+    await page.evaluate(() => (location.hash = `#record/${"0".repeat(64)}`));
+    await expectInView(page.getByText("No record has this ID."));
+
+    await scrollToRow(page, 25);
+    await button(page, "Mark as not executed").click();
+    await confirm();
+    await waitForText(page, "0 of 39 records");
+    await expectInView(page.getByText("Marked 1 record as not executed."));
+    assert.equal(await page.locator("#failures li").count(), 0);
+  },
+
+  async interruptedScan(browser) {
+    const page = await open(browser);
+    await signIn(page);
+    await listView(page, "All", 40);
+
+    // The first page of a scan has about 30 rows, and the second waits for the scenario.
+    await page.route(/limit=500$/, (route) => route.continue({ url: route.request().url().replace("=500", "=30") }));
+    const startScan = async () => {
+      let hold;
+      const held = new Promise((done) => (hold = done));
+      await page.route(/cursor=/, hold, { times: 1 });
+      await button(page, "Search").click();
+      const secondPage = await held;
+      await scrollToRow(page, 25);
+      return secondPage;
+    };
+
+    await (await startScan()).abort();
+    await expectInView(page.getByText("Cannot list the records"));
+
+    await startScan();
+    await button(page, "Stop").click();
+    await expectInView(page.getByText("The search was stopped"));
+  },
+
+  async lateFailure(browser) {
+    const page = await openQueue(browser, 1);
+    const submitAndClose = async (pattern) => {
+      const resume = await holdRequests(page, pattern);
+      await button(page, "Mark 1 record as executed").click();
+      await press(page, "Escape");
+      await page.locator("#resolve").waitFor({ state: "hidden" });
+      return resume;
+    };
+
+    // The refusal arrives after the operator has closed the dialog.
+    await prepareVerdict(page, "executed");
+    await page.getByLabel("Status to replay").fill("201");
+    const resumeCheck = await submitAndClose(/\/records\?/);
+    resumeCheck();
+    await expectInView(page.getByText("Another caller has a record with the same reference"));
+
+    // The failure arrives after the operator has left the page.
+    await page.getByLabel("Attach the response anyway").check();
+    const resumeVerdict = await submitAndClose(/\/resolve$/);
+    await goTo(page, "Overview");
+    await page.locator("#overview-page").waitFor();
+    await page.context().setOffline(true);
+    resumeVerdict();
+    await expectInView(page.getByText("Stopped with 1 record unconfirmed."));
+    await page.context().setOffline(false);
+
+    // A token that is refused during the check leads to the sign-in, and no dialog covers it.
+    await button(page, "Refresh").click();
+    await prepareVerdict(page, "executed");
+    await page.getByLabel("Status to replay").fill("201");
+    await page.route(/\/records\?/, (route) => route.fulfill({ status: 401 }));
+    await press(page, "Enter");
+    await expectInView(page.getByText("The admin token is no longer valid."));
+  },
+
+  async webhook(browser) {
+    const page = await openQueue(browser, 2);
+    assert.deepEqual(await listedReferences(page), ["evt-1", "order-1"]);
+    await prepareVerdict(page, "executed");
+    await button(page, "Mark 2 records as executed").click();
+    await waitForText(page, "Marked 1 record as executed.");
+    assert.match(await page.locator("#failures").textContent(), /^evt-1: .*status 200.*not JSON.*oncegate keys resolve\.$/);
+    assert.deepEqual(await listedReferences(page), ["evt-1"]);
+    await screenshot(page, "webhook");
+    await expectAccessible(page);
+
+    await button(page, "Refresh").click();
+    await waitForText(page, "0 of 1 record");
+    await prepareVerdict(page, "executed");
+    await page.getByLabel("Status to replay").fill("200");
+    const body = page.getByLabel("JSON body");
+    await body.fill("[accepted]");
+    assert.match(await body.evaluate((field) => field.validationMessage), /oncegate keys resolve/);
+    await body.clear();
+    await button(page, "Mark 1 record as executed").click();
+    await waitForText(page, "There are no unknown outcomes.");
+  },
+
+  async zoomedRefusal(browser) {
+    const page = await openQueue(browser, 1, { viewport: ZOOMED });
+    await prepareVerdict(page, "executed");
+    await page.getByLabel("Status to replay").fill("201");
+    await press(page, "Enter");
+
+    const refusal = page.getByText("Another caller has a record with the same reference");
+    await expectInView(refusal);
+    await expectFocus(refusal);
+    await screenshot(page, "zoomed-refusal");
+    await press(page, "Tab");
+    await expectFocus(page.getByLabel("Attach the response anyway"));
+  },
+
+  async focusedRow(browser) {
+    const page = await openQueue(browser, 40);
+
+    for (const viewport of [ZOOMED, NARROW, PHONE, DESKTOP]) {
+      await page.setViewportSize(viewport);
+      await page.getByLabel("Select order-40").click();
+      for (let step = 0; step < 20; step++) {
+        await press(page, "ArrowUp");
+        await expectInView(focused(page));
+      }
+    }
+  },
+
+  async zoomedAnswers(browser) {
+    const page = await open(browser, { viewport: ZOOMED });
+    await signIn(page, "wrong");
+    await expectInView(page.getByText("The admin token is incorrect."));
+    await signIn(page);
+
+    await listView(page, "All", 3);
+    await page.getByTitle("Show details").first().click();
+    await button(page, "Show the response").click();
+    await expectInView(page.getByText("The body is empty."));
+    await expectFocus(page.locator("#details-response"));
+    await press(page, "Escape");
+
+    await scanFor(page, "order-404, order-405");
+    await expectInView(page.getByText("No record matches this list."));
+  },
+
+  async accessibility(browser) {
+    const page = await open(browser);
+    const expectPage = async (title) => {
+      assert.equal(await page.title(), `${title} · oncegate`);
+      await expectAccessible(page);
+    };
+
+    await signIn(page, "wrong");
+    await waitForText(page, "The admin token is incorrect.");
+    await expectPage("Sign in");
+
+    await signIn(page);
+    await expectFocus(page.getByRole("link", { name: "Overview" }));
+    await page.locator("#routes article").waitFor();
+    await expectPage("Overview");
+
+    for (const [view, count] of [["Unknown", 1], ["Server errors", 1], ["All", 3]]) {
+      await listView(page, view, count);
+      await expectPage(`Records: ${view}`);
+    }
+
+    await page.getByTitle("Show details").first().click();
+    await button(page, "Show the response").click();
+    await waitForText(page, "Stored response");
+    await expectAccessible(page);
+    await page.locator("#details").getByRole("button", { name: "Mark as executed" }).click();
+    await page.locator("#resolve").waitFor();
+    await expectAccessible(page);
+    await press(page, "Escape");
+
+    await page.route(/\/report$/, (route) => route.abort());
+    await goTo(page, "Overview");
+    await waitForText(page, "The figures below are out of date.");
+    await expectAccessible(page);
+    assert.equal((await styles(page.locator(".total rect"), "fill")).length, 1, "stale bars keep their colors");
+    await screenshot(page, "stale");
+
+    await button(page, "Sign out").click();
+    await signIn(page, argument);
+    await listView(page, "All", 3);
+    await expectAccessible(page);
+  },
+
+  async phoneAccessibility(browser) {
+    const page = await openQueue(browser, 40, { viewport: PHONE });
+    await expectAccessible(page);
+
+    // The names of the records need more room than the dialog gives them.
+    await prepareVerdict(page, "executed");
+    assert.ok(await page.locator("#resolve-records").evaluate((list) => list.scrollHeight > list.clientHeight));
+    await expectAccessible(page);
+  },
+
+  // axe checks neither borders, nor placeholders, nor forced colors.
+  async colors(browser) {
+    const page = await openQueue(browser, 1);
+    const search = page.getByLabel("Search");
+
+    for (const colorScheme of ["dark", "light"]) {
+      await page.emulateMedia({ colorScheme });
+      const inside = await style(search, "backgroundColor");
+      const outside = await style(page.locator("body"), "backgroundColor");
+      expectContrast(await style(search, "color", "::placeholder"), inside, 4.5);
+
+      for (const field of [search, page.locator("#body")]) {
+        for (const background of [inside, outside]) expectContrast(await style(field, "borderTopColor"), background, 3);
+      }
+    }
+
+    await page.emulateMedia({ forcedColors: "active" });
+    assert.deepEqual(await styles(page.locator("[aria-current=true]"), "textDecorationLine"), ["underline"]);
+    assert.deepEqual(await styles(page.locator("[aria-current=false]"), "textDecorationLine"), ["none"]);
+
+    await goTo(page, "Overview");
+    const [barColor] = await styles(page.locator(".timeline .unknown"), "fill");
+    assert.equal(await style(page.locator(".key.unknown"), "backgroundColor", "::before"), barColor);
+    await screenshot(page, "forced-colors");
+  },
+
   async pastedList(browser) {
     const view = argument;
     const orders = Array.from({ length: 40 }, (_, index) => `order-${index + 1}`);
@@ -682,8 +988,7 @@ const scenarios = {
   },
 
   async incident(browser) {
-    const phone = { width: 390, height: 664 };
-    const page = await open(browser, { viewport: phone });
+    const page = await open(browser, { viewport: PHONE });
     await signIn(page);
     await waitForText(page, "8 requests are running");
 
@@ -701,7 +1006,7 @@ const scenarios = {
     const keys = ["clients", "oncegate", "store", "api", "api-unreachable"];
     const [clients, oncegate, store, api, finding] = await Promise.all(keys.map(box));
     assert.deepEqual([clients.y, store.y, clients.x], [oncegate.y, api.y, store.x]);
-    assert.ok(api.y < finding.y && finding.y + finding.height < phone.height);
+    assert.ok(api.y < finding.y && finding.y + finding.height < PHONE.height);
     await expectToFitPhone(page);
   },
 

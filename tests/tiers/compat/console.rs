@@ -154,6 +154,83 @@ fn verdict_reaches_only_the_pasted_references_in_every_view() {
     }
 }
 
+/// Starts a proxy on which the API has answered `order-1` to `order-40` with `status`.
+fn proxy_with_forty_records(upstream: &Upstream, redis: &RedisServer, status: u16) -> Proxy {
+    let proxy = builder(upstream, redis).start();
+
+    upstream.set_script(Script::on_request(move |exchange| {
+        exchange.respond(status, &[], b"")
+    }));
+    for number in 1..=40 {
+        let order = format!("order-{number}");
+        assert_eq!(proxy.send(&payment(&order, &order)).status, status);
+    }
+    upstream.set_script(Script::pay());
+    proxy
+}
+
+#[test]
+fn failed_verdict_is_in_sight_and_keeps_its_row_in_every_view() {
+    for (view, status) in [("Unknown", 502), ("Server errors", 500), ("All", 500)] {
+        let (upstream, redis) = (Upstream::payments(), RedisServer::start());
+        let proxy = proxy_with_forty_records(&upstream, &redis, status);
+
+        browse("failedVerdict", &proxy, view);
+
+        proxy
+            .send(&payment("order-25", "order-25"))
+            .assert_executed(201);
+    }
+}
+
+#[test]
+fn end_of_a_failed_or_stopped_scan_is_in_sight() {
+    let (upstream, redis) = (Upstream::payments(), RedisServer::start());
+    let proxy = proxy_with_forty_records(&upstream, &redis, 500);
+
+    browse("interruptedScan", &proxy, "");
+}
+
+#[test]
+fn toolbar_never_covers_the_focused_row() {
+    let (upstream, redis) = (Upstream::payments(), RedisServer::start());
+    let proxy = proxy_with_forty_records(&upstream, &redis, 502);
+
+    browse("focusedRow", &proxy, "");
+}
+
+#[test]
+fn axe_finds_no_violation_on_a_phone() {
+    let (upstream, redis) = (Upstream::payments(), RedisServer::start());
+    let proxy = proxy_with_forty_records(&upstream, &redis, 502);
+
+    browse("phoneAccessibility", &proxy, "");
+}
+
+#[test]
+fn webhook_without_a_status_fails_alone_in_its_batch() {
+    let (upstream, redis) = (Upstream::payments(), RedisServer::start());
+    let route = "name = 'events'\npath = '/events'\noutcome = 'webhook'\nreference = ['key']";
+    let proxy = builder(&upstream, &redis).route(route).start();
+    let event = Req::post("/events").auth("sender").key("evt-1");
+    let order = payment("k", "order-1");
+    upstream.set_script(Script::on_request(|exchange| {
+        exchange.execute();
+        exchange.close();
+    }));
+    for request in [&event, &order] {
+        assert_eq!(proxy.send(request).idempotency_status(), "unknown");
+    }
+
+    browse("webhook", &proxy, "");
+
+    proxy.send(&event).assert_replayed(200);
+    proxy
+        .send(&order)
+        .assert_problem(409, "response-not-stored", "executed");
+    assert_eq!(upstream.executions_total(), 2);
+}
+
 #[test]
 fn one_pasted_or_dropped_reference_selects_only_its_own_record() {
     let (upstream, redis) = (Upstream::payments(), RedisServer::start());
@@ -233,6 +310,28 @@ fn read_token_is_offered_no_action() {
     let proxy = proxy_with_three_states(&upstream, &redis);
 
     browse("readToken", &proxy, "for-support");
+}
+
+#[test]
+fn every_page_has_its_own_title_and_axe_finds_no_violation() {
+    let (upstream, redis) = (Upstream::payments(), RedisServer::start());
+    let proxy = proxy_with_three_states(&upstream, &redis);
+
+    browse("accessibility", &proxy, "for-support");
+}
+
+#[test]
+fn fields_have_enough_contrast_and_forced_colors_hide_nothing() {
+    let (upstream, redis) = (Upstream::payments(), RedisServer::start());
+    browse("colors", &proxy_with_three_states(&upstream, &redis), "");
+}
+
+#[test]
+fn answers_are_in_sight_at_200_percent_zoom() {
+    let (upstream, redis) = (Upstream::payments(), RedisServer::start());
+    let proxy = proxy_with_three_states(&upstream, &redis);
+
+    browse("zoomedAnswers", &proxy, "");
 }
 
 #[test]
@@ -347,19 +446,40 @@ fn second_operator_cannot_overwrite_a_verdict() {
     assert_eq!(upstream.executions("k"), 1);
 }
 
-#[test]
-fn response_for_a_shared_reference_must_be_forced() {
-    let (upstream, redis) = (Upstream::payments(), RedisServer::start());
-    let proxy = builder(&upstream, &redis).start();
+/// Starts a proxy on which `order-1` is unknown for one caller, and paid for another.
+fn proxy_with_shared_reference(upstream: &Upstream, redis: &RedisServer) -> Proxy {
+    let proxy = builder(upstream, redis).start();
     proxy
         .send(&payment("k", "order-1").auth("other"))
         .assert_executed(201);
-    let request = payment("k", "order-1");
-    make_unknown(&proxy, &upstream, &request);
+    make_unknown(&proxy, upstream, &payment("k", "order-1"));
+    proxy
+}
+
+#[test]
+fn response_for_a_shared_reference_must_be_forced() {
+    let (upstream, redis) = (Upstream::payments(), RedisServer::start());
+    let proxy = proxy_with_shared_reference(&upstream, &redis);
 
     browse("sharedReference", &proxy, "");
 
-    proxy.send(&request).assert_replayed(202);
+    proxy.send(&payment("k", "order-1")).assert_replayed(202);
+}
+
+#[test]
+fn refusal_is_in_sight_and_has_the_focus_at_200_percent_zoom() {
+    let (upstream, redis) = (Upstream::payments(), RedisServer::start());
+    let proxy = proxy_with_shared_reference(&upstream, &redis);
+
+    browse("zoomedRefusal", &proxy, "");
+}
+
+#[test]
+fn failure_is_shown_after_the_operator_has_left_the_dialog_or_the_page() {
+    let (upstream, redis) = (Upstream::payments(), RedisServer::start());
+    let proxy = proxy_with_shared_reference(&upstream, &redis);
+
+    browse("lateFailure", &proxy, "");
 }
 
 #[test]
