@@ -26,7 +26,7 @@ NOTICE = re.compile(r"(^|/)\.?(licen[cs]e|notice|copying|copyright)(?!.*\.rs$)",
 ALTERNATIVE = re.compile(r"^license[-_](0?bsd|apache|boost|isc|mit|zlib)", re.IGNORECASE)
 
 # Each of these crates is published without its licence, which another crate of the same repository includes.
-SAME_LICENCE_AS = {"alloc-stdlib": "alloc-no-stdlib", "asn1-rs-impl": "asn1-rs"}
+SAME_LICENCE_AS = {"alloc-stdlib": "alloc-no-stdlib", "asn1-rs-impl": "asn1-rs", "mimalloc": "libmimalloc-sys"}
 
 
 @dataclass(frozen=True, order=True)

@@ -710,7 +710,7 @@ impl Proxy {
         Duration::from_millis(ticks * 10)
     }
 
-    fn status_field(&self, name: &str) -> String {
+    pub fn status_field(&self, name: &str) -> String {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id())).unwrap();
         let prefix = format!("{name}:");
         status

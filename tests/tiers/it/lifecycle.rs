@@ -1,5 +1,6 @@
 //! Process lifecycle: reload, shutdown and service manager notifications.
 
+mod allocator;
 mod config_change;
 mod reload;
 mod shutdown;
