@@ -23,6 +23,7 @@ export function svgElement(tag, attributes, ...children) {
  */
 export function showNotice(id, ...children) {
   byId(id).replaceChildren(...children);
+  byId(id).scrollTop = 0;
   byId(id).scrollIntoView({ block: "nearest" });
 }
 

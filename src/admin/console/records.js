@@ -101,6 +101,10 @@ function openView(hash) {
 
   if (isRecordId(search.value.trim())) search.value = "";
   resetSearch();
+
+  // A verdict may have failed while another page was shown. The toolbar grows when the rows arrive,
+  // so failures at the edge of the window would be pushed out of it.
+  byId("failures").scrollIntoView({ block: "center" });
 }
 
 async function openRecord(hash) {

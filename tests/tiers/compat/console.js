@@ -245,6 +245,31 @@ const scenarios = {
     assert.equal(await page.locator("#failures li").count(), 0);
   },
 
+  async interruptedBatch(browser) {
+    const page = await openQueue(browser, 40, { viewport: ZOOMED });
+    const failures = page.locator("#failures li");
+
+    // `answer` gets each request of the batch with its number, starting at 1.
+    const runBatch = async (answer) => {
+      let count = 0;
+      await page.route(/\/resolve$/, (route) => answer(route, ++count));
+      await prepareVerdict(page, "not executed");
+      await press(page, "Enter");
+    };
+    const refuse = (route) => route.fulfill({ status: 422, json: { detail: "Refused." } });
+
+    await runBatch(refuse);
+    await failures.nth(39).scrollIntoViewIfNeeded();
+    await runBatch((route, number) => (number > 20 ? route.abort() : refuse(route)));
+    await expectInView(failures.filter({ hasText: "Stopped with 20 records unconfirmed." }));
+
+    await runBatch((route, number) => (number > 1 ? route.fulfill({ status: 401 }) : route.continue()));
+    await waitForText(page, "The admin token is no longer valid.");
+    await signIn(page);
+    await waitForText(page, "0 of 39 records");
+    await expectInView(failures.filter({ hasText: "Stopped with 39 records unconfirmed." }));
+  },
+
   async interruptedScan(browser) {
     const page = await open(browser);
     await signIn(page);
@@ -450,6 +475,11 @@ const scenarios = {
     const [barColor] = await styles(page.locator(".timeline .unknown"), "fill");
     assert.equal(await style(page.locator(".key.unknown"), "backgroundColor", "::before"), barColor);
     await screenshot(page, "forced-colors");
+
+    await page.emulateMedia({ forcedColors: "none" });
+    const [outline] = await styles(page.locator(".timeline rect"), "stroke");
+    expectContrast(outline, await style(page.locator("body"), "backgroundColor"), 3);
+    await screenshot(page, "timeline");
   },
 
   async pastedList(browser) {

@@ -184,6 +184,14 @@ fn failed_verdict_is_in_sight_and_keeps_its_row_in_every_view() {
 }
 
 #[test]
+fn end_of_an_interrupted_batch_is_in_sight_after_a_long_list_and_after_signing_in() {
+    let (upstream, redis) = (Upstream::payments(), RedisServer::start());
+    let proxy = proxy_with_forty_records(&upstream, &redis, 502);
+
+    browse("interruptedBatch", &proxy, "");
+}
+
+#[test]
 fn end_of_a_failed_or_stopped_scan_is_in_sight() {
     let (upstream, redis) = (Upstream::payments(), RedisServer::start());
     let proxy = proxy_with_forty_records(&upstream, &redis, 500);
