@@ -337,7 +337,8 @@ const scenarios = {
     await prepareVerdict(page, "executed");
     await button(page, "Mark 2 records as executed").click();
     await waitForText(page, "Marked 1 record as executed.");
-    assert.match(await page.locator("#failures").textContent(), /^evt-1: .*status 200.*not JSON.*oncegate keys resolve\.$/);
+    const failure = await page.locator("#failures").textContent();
+    assert.match(failure, /^evt-1: .*status 200.*not JSON.*oncegate keys resolve\.$/);
     assert.deepEqual(await listedReferences(page), ["evt-1"]);
     await screenshot(page, "webhook");
     await expectAccessible(page);

@@ -507,6 +507,16 @@ mod tests {
     }
 
     #[test]
+    fn webhook_refuses_only_executed_without_a_response() {
+        let bare = OperatorAction::Resolve(Seen::Unknown(None), Resolution::Executed(None));
+
+        for action in actions() {
+            let refusal = (action == bare).then_some(ActionError::AcknowledgementRequired);
+            assert_eq!(check_for_webhook(&action).err(), refusal, "{action:?}");
+        }
+    }
+
+    #[test]
     fn executed_needs_a_response_to_replace_a_client_error() {
         let seen = Seen::StoredError(attempt_of(&sample_claim()));
 
