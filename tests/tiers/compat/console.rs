@@ -222,13 +222,8 @@ fn webhook_without_a_status_fails_alone_in_its_batch() {
     let proxy = builder(&upstream, &redis).route(route).start();
     let event = Req::post("/events").auth("sender").key("evt-1");
     let order = payment("k", "order-1");
-    upstream.set_script(Script::on_request(|exchange| {
-        exchange.execute();
-        exchange.close();
-    }));
-    for request in [&event, &order] {
-        assert_eq!(proxy.send(request).idempotency_status(), "unknown");
-    }
+    make_unknown(&proxy, &upstream, &event);
+    make_unknown(&proxy, &upstream, &order);
 
     browse("webhook", &proxy, "");
 

@@ -105,7 +105,7 @@ fn checkout_page_pays_once_in_chromium() {
     terminal.expect_payments(2);
 }
 
-/// The section that replaces the steps of the guide for clients without keys.
+/// The section of `without-keys.md` that a reader follows instead of its numbered steps.
 const ALREADY_ENFORCING: &str = "If you already enforce";
 
 fn without_keys_example() -> Page {
@@ -184,6 +184,8 @@ fn clients_with_keys_stay_protected_while_a_route_without_keys_is_added() {
 
     let earlier_retry = payment("alice", "earlier", "-H 'Idempotency-Key: earlier'");
     terminal.expect(&earlier_retry, "HTTP/1.1 422 …");
+
+    // Each step makes one payment, and so do the orders `earlier` and `without-key`.
     terminal.expect_payments(section.blocks().count() + 2);
 }
 
@@ -201,10 +203,8 @@ fn clients_with_keys_stay_protected_while_a_form_is_added() {
     );
     terminal.run("oncegate reload");
 
-    for (step, title) in ["Make a trial", "Enforce", "Check that it works"]
-        .into_iter()
-        .enumerate()
-    {
+    let titles = ["Make a trial", "Enforce", "Check that it works"];
+    for (step, title) in titles.into_iter().enumerate() {
         terminal.follow(&page.section(title));
         expect_one_payment_with_key(&mut terminal, &format!("step-{step}"));
     }

@@ -880,7 +880,8 @@ fn other_recipe_does_not_replay_the_secret_of_a_handshake_to_a_stranger() {
     assert_eq!(upstream.executions_total(), 2);
 }
 
-/// Returns the code in the guide's row for a kind of sender that starts with `prefix`.
+/// Finds the row of the guide's table that starts with `kind`, and returns its first inline code
+/// that starts with `prefix`.
 fn printed_for_sender(kind: &str, prefix: &str) -> String {
     let guide = Page::guide("webhooks").text;
     let start = format!("| {kind}");
@@ -899,9 +900,13 @@ fn other_recipe_with_id(field: &str) -> String {
 
 #[test]
 fn repeated_array_runs_once_but_another_with_the_same_first_event_runs_too() {
-    for (prefix, start, end) in [("json:/0", "[", "]"), ("json:/e", r#"{"events":["#, "]}")] {
+    for (prefix, start, end) in [
+        ("json:/0", "[", "]"),
+        ("json:/events", r#"{"events":["#, "]}"),
+    ] {
         let upstream = Upstream::payments();
-        let route = other_recipe_with_id(&printed_for_sender("Sends an array", prefix));
+        let first_id = printed_for_sender("Sends an array", prefix);
+        let route = other_recipe_with_id(&first_id);
         let proxy = Proxy::builder(&upstream).route(&route).start();
 
         for status in ["executed", "replayed"] {
