@@ -2,8 +2,8 @@
 //!
 //! `when` selects the route. If a retry could change one of its fields unnoticed, it could get
 //! another route, and with it another record ID or probe. The fingerprint must therefore cover
-//! every field in `when`. A header is simply added to it. A field of the body that the fingerprint
-//! leaves out is an error.
+//! every field in `when`. A header is added to it, unless that header is the key. A field of the
+//! body that the fingerprint leaves out is an error.
 
 use oncegate_core::idempotency::{
     FieldSource,
@@ -13,24 +13,35 @@ use oncegate_core::idempotency::{
     },
 };
 
-use super::fields::is_fingerprinted;
+use super::{fields::is_fingerprinted, key_sources};
 use crate::config::{
-    file::{Route, Rules, outcome::OutcomeConditions},
+    file::{ConfigFile, Route, Rules, outcome::OutcomeConditions},
     sink::Sink,
     value::Located,
 };
 
-/// Returns the rules of `route`, with each header that its `when` reads added to the fingerprint.
-pub(super) fn rules_with_when_headers(route: &Route) -> Rules {
+/// Returns the rules of `route`, with the headers that its `when` reads added to the fingerprint.
+pub(super) fn rules_with_when_headers(route: &Route, file: &ConfigFile) -> Rules {
     let mut rules = route.rules.clone();
+    let sources = key_sources::effective(&rules, file).value;
+    let first_key_header = sources.first().and_then(|source| source.value.as_header());
 
     for condition in &route.selector.when.value {
-        if let FieldSource::Header(name) = &condition.value.field {
-            rules.fingerprint.headers.value.push(Located {
-                value: name.clone(),
-                span: condition.span.clone(),
-            });
+        let FieldSource::Header(name) = &condition.value.field else {
+            continue;
+        };
+
+        // If the first key source is present, it is the key, so the record ID covers it. Leaving it
+        // out lets a reload add or remove this condition without changing any fingerprint. A later
+        // source may be present without being the key.
+        if condition.value.test == Test::Present && first_key_header == Some(name) {
+            continue;
         }
+
+        rules.fingerprint.headers.value.push(Located {
+            value: name.clone(),
+            span: condition.span.clone(),
+        });
     }
 
     rules
@@ -44,7 +55,7 @@ pub(super) fn check_when(route: &Route, sink: &mut Sink) {
         let field = &condition.value.field;
         let span = &condition.span;
 
-        // `rules_with_when_headers` makes the fingerprint cover a header.
+        // `rules_with_when_headers` ensures that a retry cannot change a header.
         let is_header = matches!(field, FieldSource::Header(_));
         if *field == FieldSource::Body {
             let message = "`body` is not a field of a request";

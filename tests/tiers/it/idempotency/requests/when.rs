@@ -13,12 +13,13 @@ use serde_json::{Value, json};
 use crate::support::{
     client::Req,
     metrics::Scrape,
+    probe::{self, by_method, lose_response, with_probe},
     proxy::{Proxy, ProxyBuilder, run_cli_in},
     repo::{code_blocks, read_repo_file},
     report,
     shadow::{send_and_count, shadow_stats},
     sync::Latch,
-    upstream::{Script, Upstream},
+    upstream::{Exchange, Script, Upstream},
 };
 
 const PAY: &str = r#"{"op": "pay"}"#;
@@ -359,6 +360,57 @@ fn header_in_when_must_not_change_or_be_hidden() {
     proxy
         .send(&request.header("X-Op", "pay").header("Connection", "X-Op"))
         .assert_problem(400, "request-invalid", "not-executed");
+    assert_eq!(upstream.executions_total(), 1);
+}
+
+const HAS_KEY: &str = "'header:Idempotency-Key'";
+
+#[test]
+fn retry_is_replayed_after_a_reload_adds_or_removes_a_test_for_the_key() {
+    for (before, after) in [("", HAS_KEY), (HAS_KEY, "")] {
+        let found = |exchange: &mut Exchange| exchange.respond(200, &[], b"{}");
+        let upstream = Upstream::start(by_method(lose_response, found));
+        let config = |when| with_probe(with_routes(&upstream, &[("pay", when, "")]), "0s");
+        let proxy = config(before).start();
+        let (lost, answered) = (call("{}").key("lost"), call("{}").key("answered"));
+
+        proxy
+            .send(&lost)
+            .assert_problem(502, "outcome-unknown", "unknown");
+        upstream.set_script(by_method(probe::pay, found));
+        proxy.send(&answered).assert_executed(201);
+
+        proxy.reload(&config(after)).unwrap();
+
+        proxy.send(&answered).assert_replayed(201);
+        proxy.send(&lost).assert_replayed(200);
+        assert_eq!(upstream.executions_total(), 2);
+    }
+}
+
+#[test]
+fn test_for_the_key_ignores_its_quotes() {
+    let upstream = Upstream::payments();
+    let proxy = with_routes(&upstream, &[("pay", HAS_KEY, "")]).start();
+
+    for (key, status) in [("\"k\"", "executed"), ("k", "replayed")] {
+        let request = call("{}").header("Idempotency-Key", key);
+        proxy.send(&request).assert_marked(201, status);
+    }
+    assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
+fn later_key_source_in_when_must_not_change() {
+    let upstream = Upstream::payments();
+    let sources = "key.sources = ['header:Idempotency-Key', 'header:X-Id']";
+    let proxy = with_routes(&upstream, &[("pay", "'header:X-Id'", sources)]).start();
+    let request = |id| call("{}").key("k").header("X-Id", id);
+
+    proxy.send(&request("1")).assert_executed(201);
+    proxy
+        .send(&request("2"))
+        .assert_problem(422, "key-reused", "mismatch");
     assert_eq!(upstream.executions_total(), 1);
 }
 
