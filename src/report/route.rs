@@ -7,6 +7,7 @@ use oncegate_core::{
     idempotency::{
         ProbePlan,
         policy::{Mode, OnUnknown},
+        protocol::operator,
         shadow::FirstOutcome,
     },
     routes::Route,
@@ -262,10 +263,14 @@ impl ShadowStats {
             _ => "probably executed twice, or two intended orders",
         };
         let duplicates = self.duplicates.iter().filter_map(|(duplicate, &count)| {
+            let label = duplicate.to_string();
             if duplicate.has_probably_executed_twice() {
-                row(count, &duplicate.to_string(), ExecutedTwice, Some(twice))
+                row(count, &label, ExecutedTwice, Some(twice))
+            } else if duplicate.has_succeeded_after_error() {
+                let hint = "enforcing would have replayed the error";
+                row(count, &label, Other, Some(hint))
             } else {
-                row(count, &duplicate.to_string(), Other, None)
+                row(count, &label, Other, None)
             }
         });
 
@@ -304,8 +309,6 @@ impl ShadowCounts {
 
 impl Duplicate {
     fn has_probably_executed_twice(self) -> bool {
-        let confirms = |status: StatusCode| matches!(status.as_u16(), 200..300 | 302 | 303);
-
         match self {
             Self::Answered(FirstOutcome::Completed(first), second) => {
                 // A first request keeps a 307 or 308 only if its route stores that status.
@@ -318,6 +321,23 @@ impl Duplicate {
             Self::Unanswered(_) | Self::Other => false,
         }
     }
+
+    fn has_succeeded_after_error(self) -> bool {
+        match self {
+            Self::Answered(FirstOutcome::Completed(first), second) => {
+                operator::is_error(first.as_u16()) && confirms(second)
+            }
+            Self::Answered(FirstOutcome::Running | FirstOutcome::Unknown, _)
+            | Self::Unanswered(_)
+            | Self::Other => false,
+        }
+    }
+}
+
+/// Returns whether `status` probably means that the operation has succeeded. A form is usually
+/// confirmed with a redirect.
+fn confirms(status: StatusCode) -> bool {
+    matches!(status.as_u16(), 200..300 | 302 | 303)
 }
 
 #[expect(clippy::wildcard_enum_match_arm, reason = "few types are special")]

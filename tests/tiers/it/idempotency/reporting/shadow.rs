@@ -5,7 +5,7 @@ use crate::support::{
     client::Req,
     metrics::Scrape,
     proxy::{Proxy, ProxyBuilder},
-    report::report,
+    report::{self, report},
     shadow::{PAY, send_and_count, shadow_stats},
     upstream::{Script, Upstream, refused_port},
 };
@@ -96,6 +96,38 @@ fn concurrent_duplicate_counts_as_would_block() {
         (201, &1.into(), &1.into())
     );
     drop(first);
+}
+
+#[test]
+fn report_says_that_enforcing_would_have_replayed_an_error() {
+    let upstream = Upstream::payments();
+    let proxy = proxy_builder(&upstream).start();
+    let send_twice = |key, statuses: [u16; 2]| {
+        for status in statuses {
+            upstream.set_script(Script::on_request(move |exchange| {
+                exchange.respond(status, &[], b"");
+            }));
+            send_and_count(&proxy, &Req::pay(key));
+        }
+    };
+
+    send_twice("failed", [500, 500]);
+    let before = report::fetch(&proxy);
+    send_twice("repaired", [500, 201]);
+    send_twice("declined", [402, 201]);
+
+    let text = report(&proxy, &[]);
+    for row in [
+        "500 -> 500\n",
+        "500 -> 201   enforcing would have replayed the error\n",
+        "402 -> 201   enforcing would have replayed the error\n",
+    ] {
+        assert!(text.contains(row), "{row}{text}");
+    }
+    assert_eq!(
+        report::kinds(&report::fetch(&proxy)),
+        report::kinds(&before)
+    );
 }
 
 #[test]
