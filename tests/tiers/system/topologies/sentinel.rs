@@ -1,7 +1,19 @@
 //! Tests `redis+sentinel://`: primary discovery and failover.
 
-use super::*;
-use crate::support::{page::Page, redis_topology::Sentinels};
+use std::{
+    fs,
+    net::TcpStream,
+    process::{Command, Stdio},
+};
+
+use super::{tls::start_tls_sentinel, *};
+use crate::support::{
+    example_api::KillOnDrop,
+    page::Page,
+    port::ReservedPort,
+    redis_topology::{Sentinels, wait_for},
+    upstream::refused_port,
+};
 
 fn proxy_with_wait(redis: &Sentinels, upstream: &Upstream) -> ProxyBuilder {
     proxy_on(&redis.url(), upstream).set("store", "wait_replicas = 1")
@@ -135,6 +147,81 @@ fn demoted_primary_is_not_bypassed() {
         .send(&Req::pay("k1"))
         .assert_problem(503, "store-unavailable", "not-executed");
     assert_eq!(upstream.executions("k1"), 1);
+}
+
+/// A HAProxy without health checks, in front of a Sentinel that is down. It accepts a connection,
+/// tries the Sentinel for three seconds, and then closes the connection. With TLS, a poll connects
+/// three times, and so takes nine times `store.timeout`.
+struct DeadSentinel {
+    _haproxy: KillOnDrop,
+    port: ReservedPort,
+}
+
+impl DeadSentinel {
+    fn start() -> Self {
+        let (dir, port) = (tempfile::tempdir().unwrap(), ReservedPort::new());
+        let file = dir.path().join("haproxy.cfg");
+        let config = format!(
+            "global\nmaxconn 100\n\
+             listen sentinel\ntimeout connect 5s\nbind {}\nserver dead 127.0.0.1:{}\n",
+            port.address,
+            refused_port()
+        );
+        fs::write(&file, config).unwrap();
+
+        let haproxy = Command::new("haproxy")
+            .args(["-q", "-db", "-f"])
+            .arg(file)
+            .stdin(Stdio::null())
+            .spawn()
+            .expect("cannot run haproxy");
+        let haproxy = KillOnDrop(haproxy);
+        wait_for("HAProxy", || TcpStream::connect(port.address).ok());
+
+        Self {
+            _haproxy: haproxy,
+            port,
+        }
+    }
+}
+
+fn start_with_bypass(sentinels: &str, authority: &TestCa, upstream: &Upstream) -> Proxy {
+    let url = format!("rediss+sentinel://{sentinels}/mymaster");
+    trusting(long_lease_proxy_on(&url, upstream), authority)
+        .defaults("store_down = 'bypass'")
+        .skip_ready_wait()
+        .start()
+}
+
+#[test]
+fn primary_is_not_bypassed_because_of_one_slow_sentinel() {
+    let (authority, upstream) = (TestCa::new(), Upstream::payments());
+    let (_servers, healthy) = start_tls_sentinel(&authority);
+    let dead = DeadSentinel::start();
+
+    let sentinels = format!("{healthy},{}", dead.port.address);
+    let proxy = start_with_bypass(&sentinels, &authority, &upstream);
+
+    proxy
+        .send_until_not(&Req::pay("k1"), "store-unavailable")
+        .assert_executed(201);
+    proxy.send(&Req::pay("k1")).assert_replayed(201);
+    assert_eq!(upstream.executions_total(), 1);
+    assert_eq!(proxy.log_count("cannot be reached"), 0);
+}
+
+#[test]
+fn store_is_bypassed_if_every_sentinel_is_down() {
+    let (authority, upstream) = (TestCa::new(), Upstream::payments());
+    let dead = DeadSentinel::start();
+
+    let sentinels = format!("127.0.0.1:{},{}", refused_port(), dead.port.address);
+    let proxy = start_with_bypass(&sentinels, &authority, &upstream);
+
+    proxy
+        .send_until_not(&Req::pay("k1"), "store-unavailable")
+        .assert_marked(201, "unprotected");
+    assert_eq!(upstream.executions_total(), 1);
 }
 
 #[test]

@@ -150,23 +150,31 @@ fn expect_tls_without_settings(url: &str, authority: &TestCa) {
     assert_eq!(upstream.executions("k1"), 1);
 }
 
-#[test]
-fn sentinel_scheme_uses_tls() {
-    let (authority, port) = (TestCa::new(), refused_port());
-    let (_redis, url) = start_tls_redis(&authority, "127.0.0.1", "no");
+/// Starts a primary and one Sentinel, both with TLS. Returns them and the Sentinel's address.
+pub(super) fn start_tls_sentinel(authority: &TestCa) -> ([RedisServer; 2], String) {
+    let port = refused_port();
+    let (redis, url) = start_tls_redis(authority, "127.0.0.1", "no");
     let primary = url
         .trim_start_matches("rediss://")
         .trim_end_matches("/0")
         .replace(':', " ");
     let monitor = format!("sentinel monitor mymaster {primary} 1");
-    let _sentinel = RedisServer::start_sentinel(&[
-        &tls_lines(&authority, port),
+    let sentinel = RedisServer::start_sentinel(&[
+        &tls_lines(authority, port),
         "tls-replication yes",
         &monitor,
     ]);
 
+    ([redis, sentinel], format!("127.0.0.1:{port}"))
+}
+
+#[test]
+fn sentinel_scheme_uses_tls() {
+    let authority = TestCa::new();
+    let (_servers, sentinel) = start_tls_sentinel(&authority);
+
     expect_tls_without_settings(
-        &format!("rediss+sentinel://127.0.0.1:{port}/mymaster"),
+        &format!("rediss+sentinel://{sentinel}/mymaster"),
         &authority,
     );
 }

@@ -63,24 +63,19 @@ impl Sentinels {
     }
 
     /// Triggers a poll and returns the primary.
-    pub(crate) async fn find_primary(
-        &self,
-        store_timeout: Duration,
-    ) -> Result<RedisEndpoint, NodeError> {
+    ///
+    /// Each step of a poll has a time limit, so this wait needs none. Giving up earlier would let
+    /// one slow Sentinel make a healthy primary count as unreachable, and be bypassed.
+    pub(crate) async fn find_primary(&self) -> Result<RedisEndpoint, NodeError> {
         // `changed` below must wait for a result that is newer than this call.
         let mut latest = self.latest.clone();
         latest.mark_unchanged();
         self.refresh.notify_one();
 
-        // Each step of a poll has its own limit. Reading the credentials, connecting,
-        // authenticating and the query may take one `store_timeout` each. With TLS, the handshake
-        // and the first reply may take four each. A slow poll can therefore outlast this wait, and
-        // then continues in the background.
-        let max_poll_time = store_timeout * 8;
-        let Ok(Ok(())) = timeout(max_poll_time, latest.changed()).await else {
-            let text = "no Sentinel replied within store.timeout";
-            return Err(NodeError::Unreachable(text.to_owned()));
-        };
+        if latest.changed().await.is_err() {
+            let text = "the Sentinels are no longer polled";
+            return Err(NodeError::NotReady(text.into()));
+        }
         latest.borrow().clone()
     }
 

@@ -257,7 +257,7 @@ impl Supervisor {
     }
 
     async fn connect(&mut self) -> Result<(NodeConnections, Drivers), NodeError> {
-        let endpoint = self.target.endpoint(self.options.timeout).await?;
+        let endpoint = self.target.endpoint().await?;
         self.last_endpoint = Some(endpoint.clone());
 
         let (conns, drivers) = match NodeConnections::connect(&endpoint, &self.options).await {
@@ -567,13 +567,10 @@ pub(crate) enum Target {
 }
 
 impl Target {
-    pub(crate) async fn endpoint(
-        &self,
-        store_timeout: Duration,
-    ) -> Result<RedisEndpoint, NodeError> {
+    pub(crate) async fn endpoint(&self) -> Result<RedisEndpoint, NodeError> {
         match self {
             Self::Fixed(endpoint) => Ok(endpoint.clone()),
-            Self::Sentinels(sentinels) => sentinels.find_primary(store_timeout).await,
+            Self::Sentinels(sentinels) => sentinels.find_primary().await,
         }
     }
 
