@@ -181,7 +181,7 @@ impl Admin {
         self.auth.set_tokens(settings);
     }
 
-    /// Sets what `/overview` shows, which records are webhooks', and the dependencies that
+    /// Sets what `/overview` shows, which records belong to webhooks, and the dependencies that
     /// `/readyz` checks. The store and the JWT signing keys are checked only if at least one route
     /// enforces idempotency.
     pub(crate) fn configure(

@@ -109,8 +109,8 @@ impl From<ActionError> for ApiError {
                  may then execute the operation a second time.",
             ),
             ActionError::AlreadyCompleted => Self::conflict(
-                "The outcome is already known, so the record cannot be resolved. Use `release` to \
-                 delete it.",
+                "The outcome is already known, so the record cannot be resolved. If you release \
+                 it, the next retry executes again.",
             ),
             ActionError::OtherAttempt => Self::conflict(
                 "The operation was attempted again after you read the record, so `attempt` no \
@@ -134,7 +134,7 @@ impl From<ActionError> for ApiError {
             // Clients take a 409 to mean that the record has changed.
             ActionError::AcknowledgementRequired => Self::new(
                 StatusCode::UNPROCESSABLE_ENTITY,
-                "This record is a webhook's, and its sender keeps retrying until it gets a \
+                "This record belongs to a webhook, whose sender keeps retrying until it gets a \
                  success. Your verdict was not applied. Give it again with status 200, and with \
                  the body if the sender expects one.",
             ),

@@ -159,8 +159,8 @@ impl Change {
             Some(State::Claimed | State::Unknown { .. }) | None => NewState::Free,
         };
 
-        // `decide` returns `MarkUnknown` only for the forced release of a running request's claim.
         let store = &admin.store;
+        // `decide` returns `MarkUnknown` only for the forced release of a running request's claim.
         let last_swap = if let Write::MarkUnknown(claim) = &write {
             mark_unknown_and_delete(store, record_id, expect, &write, claim.token).await?
         } else {

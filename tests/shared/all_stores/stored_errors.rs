@@ -229,7 +229,9 @@ fn refused_records(backend: &Backend) {
         let verdict =
             json!({ "executed": false, "attempt": attempt, "state": "completed", "reason": "r" });
 
-        expect_problem(resolve(&proxy, &id_of(&row), verdict), 409, "already known");
+        let refusal = "already known, so the record cannot be resolved. If you release it, the \
+                       next retry executes again";
+        expect_problem(resolve(&proxy, &id_of(&row), verdict), 409, refusal);
         assert_eq!(proxy.send(&payment(key)).status, status);
     }
     assert_eq!(upstream.executions_total(), 2);

@@ -107,7 +107,7 @@ pub enum ActionError {
     NotStoredError,
     /// The verdict has no response, although the error [`needs_replacement`].
     ResponseRequired,
-    /// The verdict has no response, although the record is a [webhook's](check_for_webhook).
+    /// The verdict has no response, although the record [belongs to a webhook](check_for_webhook).
     AcknowledgementRequired,
     /// The record cannot be decoded. Only a forced release is allowed.
     Unreadable,
