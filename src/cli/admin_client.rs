@@ -48,8 +48,6 @@ impl AdminClient {
         self.request(Method::POST, path, body)
     }
 
-    /// Sends a request and returns the JSON body of a 200 or 202. Other responses become errors
-    /// that quote the `detail` member of the response.
     fn request<T: DeserializeOwned>(
         &self,
         method: Method,
@@ -57,10 +55,19 @@ impl AdminClient {
         body: Option<&Value>,
     ) -> Result<T, CliError> {
         let (status, json) = self.exchange(method, path, body)?;
+        self.decode(status, json)
+    }
 
+    /// Returns the JSON body of a 200 or 202. Other responses become errors that quote the `detail`
+    /// member of the response.
+    pub(super) fn decode<T: DeserializeOwned>(
+        &self,
+        status: StatusCode,
+        json: Option<Value>,
+    ) -> Result<T, CliError> {
         match (status, json) {
             (StatusCode::OK | StatusCode::ACCEPTED, Some(json)) => from_json(json),
-            (status, json) => Err(status_error(&self.address, path, status, json.as_ref())),
+            (status, json) => Err(status_error(&self.address, status, json.as_ref())),
         }
     }
 
@@ -76,7 +83,7 @@ impl AdminClient {
             (StatusCode::OK, Some(json)) => from_json(json).map(Some),
             // Only a 404 with JSON counts. One without JSON comes from some other server.
             (StatusCode::NOT_FOUND, Some(_)) => Ok(None),
-            (status, json) => Err(status_error(&self.address, &path, status, json.as_ref())),
+            (status, json) => Err(status_error(&self.address, status, json.as_ref())),
         }
     }
 
@@ -118,7 +125,7 @@ impl AdminClient {
     }
 
     /// Sends a request with the token. Returns the status, and the body if it is JSON.
-    fn exchange(
+    pub(super) fn exchange(
         &self,
         method: Method,
         path: &str,
@@ -188,12 +195,7 @@ fn from_json<T: DeserializeOwned>(json: Value) -> Result<T, CliError> {
     serde_json::from_value(json).map_err(|_| CliError::unavailable(UNEXPECTED_RESPONSE))
 }
 
-fn status_error(
-    address: &str,
-    path: &str,
-    status: StatusCode,
-    problem: Option<&Value>,
-) -> CliError {
+fn status_error(address: &str, status: StatusCode, problem: Option<&Value>) -> CliError {
     let detail = problem
         .and_then(|problem| problem["detail"].as_str())
         .unwrap_or(UNEXPECTED_RESPONSE);
@@ -205,8 +207,6 @@ fn status_error(
         | StatusCode::FORBIDDEN
         | StatusCode::SERVICE_UNAVAILABLE
         | StatusCode::OK => Exit::Unavailable,
-        // The instance has rejected the new configuration.
-        StatusCode::UNPROCESSABLE_ENTITY if path.starts_with("/reload") => Exit::Config,
         _ => Exit::Failed,
     };
 

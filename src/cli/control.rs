@@ -1,5 +1,6 @@
 //! `oncegate drain` and `oncegate reload`, which control a running instance through its admin API.
 
+use http::{Method, StatusCode};
 use serde::de::IgnoredAny;
 
 use super::{
@@ -34,7 +35,16 @@ pub(super) struct ReloadArgs {
 pub(super) fn reload(args: &ReloadArgs) -> Result<Exit, CliError> {
     let client = args.connection.client()?;
     let path = format!("/reload?accept_config_change={}", args.accept_config_change);
-    let reloaded: Reloaded = client.post(&path, None)?;
+    let (status, json) = client.exchange(Method::POST, &path, None)?;
+
+    let reloaded: Reloaded = match client.decode(status, json) {
+        // The instance has rejected the new configuration.
+        Err(error) if status == StatusCode::UNPROCESSABLE_ENTITY => {
+            let exit = Exit::Config;
+            return Err(CliError { exit, ..error });
+        }
+        result => result?,
+    };
 
     for warning in &reloaded.warnings {
         output::print_stderr(&format!("warning: {warning}\n"));

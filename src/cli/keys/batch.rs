@@ -119,14 +119,7 @@ impl Batch {
 
     fn read_and_compare(&self, id: RecordId, verdict: &Verdict) -> Result<RowResult, CliError> {
         let record = self.client.find_record::<RecordDetails>(id)?;
-        let result = compare(verdict, record.as_ref());
-
-        let is_webhook = record.is_some_and(|record| record.webhook);
-        let lacks_status = verdict.request.executed && verdict.request.status.is_none();
-        if result.category == RowCategory::Applicable && is_webhook && lacks_status {
-            return Ok(RowCategory::Failed.because(WEBHOOK_NEEDS_STATUS));
-        }
-        Ok(result)
+        Ok(compare(verdict, record.as_ref()))
     }
 
     fn resolve(&self, id: RecordId, verdict: &Verdict) -> Result<StateChange, CliError> {
@@ -218,17 +211,22 @@ const WEBHOOK_NEEDS_STATUS: &str = "a webhook's sender retries until it gets a s
 
 /// Compares `verdict` with its `record`, which may have changed or disappeared since the export.
 fn compare(verdict: &Verdict, record: Option<&RecordDetails>) -> RowResult {
-    if let Some(record) = record
+    let result = if let Some(record) = record
         && let Some(status) = record.info.stored_error()
     {
-        return compare_with_stored_error(verdict, record, status);
-    }
-
-    if verdict.request.executed {
+        compare_with_stored_error(verdict, record, status)
+    } else if verdict.request.executed {
         compare_executed(verdict, record)
     } else {
         compare_not_executed(verdict, record)
+    };
+
+    let is_webhook = record.is_some_and(|record| record.webhook);
+    let lacks_status = verdict.request.executed && verdict.request.status.is_none();
+    if result.category == RowCategory::Applicable && is_webhook && lacks_status {
+        return RowCategory::Failed.because(WEBHOOK_NEEDS_STATUS);
     }
+    result
 }
 
 fn compare_with_stored_error(verdict: &Verdict, record: &RecordDetails, status: u16) -> RowResult {
