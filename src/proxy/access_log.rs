@@ -208,7 +208,7 @@ impl AccessLog {
 
     /// Returns whether the request counts as a recent answer. One that is passed through does so if
     /// it has a header from which any route reads its key, or if its hash lacks only a caller.
-    pub(crate) fn has_key(&self) -> bool {
+    pub(crate) fn is_counted(&self) -> bool {
         self.recent_answers.is_some()
     }
 

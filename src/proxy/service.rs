@@ -147,10 +147,12 @@ pub(crate) async fn respond(
     context.set_route(&route);
     access.upstream = Some(context.last_address.clone());
 
+    // A request that is passed through is counted only if it appears to have a key.
+    let has_key = access.is_counted();
     context
         .proxy
         .observations
-        .record_request(&context, &route, &admission, access.has_key());
+        .record_request(&context, &route, &admission, has_key);
 
     // A rejected request gets an `Idempotency-Status` in every mode. Even a route that is off
     // rejects some requests, such as a cancellation.
@@ -189,7 +191,6 @@ pub(crate) async fn respond(
             return Box::pin(forwarding).await;
         }
         Admission::Passthrough(reason) => {
-            let has_key = access.has_key();
             if reason == PassthroughReason::NoCaller {
                 access.set_no_caller();
             } else if has_key || AccessLog::is_enabled() {

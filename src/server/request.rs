@@ -138,7 +138,7 @@ impl Delivery {
             self.client.socket.reset_on_close();
         }
         guard.access.record_response(response.status());
-        if guard.access.has_key() || AccessLog::is_enabled() {
+        if guard.access.is_counted() || AccessLog::is_enabled() {
             guard.access.client_closed = self.client.has_closed();
         }
 

@@ -13,8 +13,9 @@ const UNLIMITED_NEW_KEYS: u32 = 0;
 /// A bucket unused for this long has refilled and can be evicted.
 const FULL_AFTER: Duration = Duration::from_secs(1);
 
-/// Maximum number of buckets; further callers are not limited. Reaching it takes this many
-/// successful claims in one second, which exceeds the throughput of the stores.
+/// The maximum number of buckets. Buckets are evicted only at this size, so new callers reach it at
+/// any rate. A caller goes unlimited only if the eviction leaves no room, which takes this many
+/// callers within about two seconds.
 const MAX_CALLERS: usize = 1 << 16;
 
 #[derive(Clone, Copy, Debug)]
