@@ -65,7 +65,8 @@ impl Pacer {
         });
         match step {
             Some(Step::Operation(number)) => {
-                self.progress.update(|_| ());
+                // The fault injector waits for `started`, which the check above has raised.
+                self.progress.wake_waiters();
                 Step::Operation(number)
             }
             Some(step) => step,

@@ -32,8 +32,13 @@ impl<T> Watched<T> {
     /// Changes the value and wakes all waiters.
     pub fn update<R>(&self, change: impl FnOnce(&mut T) -> R) -> R {
         let result = change(&mut self.lock());
-        self.changed.notify_all();
+        self.wake_waiters();
         result
+    }
+
+    /// Makes all waiters check the value again.
+    pub fn wake_waiters(&self) {
+        self.changed.notify_all();
     }
 
     /// Waits until `check` returns `Some`. Returns `None` on timeout.

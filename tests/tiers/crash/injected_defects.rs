@@ -39,12 +39,7 @@ enum Defect {
 fn plan(store: StoreKind, proxies: usize) -> Plan {
     let plan = match store {
         StoreKind::Redis => Plan::redis(),
-        // A restart ends all leases on this store. A long lease allows a store timeout that
-        // outlasts a slow fsync.
-        StoreKind::Embedded => Plan {
-            lease: Duration::from_secs(20),
-            ..Plan::embedded()
-        },
+        StoreKind::Embedded => Plan::embedded(),
         StoreKind::Sentinel => Plan::sentinel(),
         StoreKind::Cluster => Plan::cluster(),
         StoreKind::Postgres => Plan::postgres(),
@@ -52,10 +47,14 @@ fn plan(store: StoreKind, proxies: usize) -> Plan {
     };
     let plan = with_setting(plan, "upstream", "max_execution = \"60s\"");
     let plan = with_setting(plan, "upstream", "response_timeout = \"30s\"");
+
+    // A restart ends all leases on the embedded store, so no test waits for one to expire there. A
+    // long lease allows a store timeout that outlasts a slow fsync.
+    let lease_seconds = if store == StoreKind::Embedded { 20 } else { 6 };
     Plan {
         proxies,
         workers: 2,
-        lease: Duration::from_secs(6),
+        lease: Duration::from_secs(lease_seconds),
         ..plan.without_faults(BehaviorMix::healthy())
     }
 }
