@@ -10,8 +10,9 @@
 //!
 //! # Where to start
 //!
-//! - The crate [`oncegate_core`] defines records, their state transitions, and all decisions about
-//!   them. It performs no I/O.
+//! - The crate [`oncegate_core`] defines records, their state transitions, and what a request does
+//!   next. It performs no I/O, so this crate decides whether a request was sent, whether a write
+//!   was applied, and whether a lease is still valid.
 //! - [`store`] holds the records. Every change to a record is a compare-and-swap,
 //!   [`store::Store::swap`].
 //! - [`server`] accepts connections, [`proxy`] handles each request, and [`upstream`] sends it to
