@@ -170,23 +170,102 @@ fn expect_one_payment_with_key(terminal: &mut Terminal, key: &str) {
     expect_one_payment(terminal, key, &format!("-H 'Idempotency-Key: {key}'"));
 }
 
+/// Returns [`ALREADY_ENFORCING`] with the record ID that the reader notes before the edits.
+fn section_with_noted_id(terminal: &mut Terminal) -> Page {
+    let section = Page::guide("without-keys").section(ALREADY_ENFORCING);
+    terminal.follow_block(&section.blocks().next().unwrap());
+
+    let explanation = terminal.run("explain -H 'Idempotency-Key: K-1'");
+    let (_, id) = explanation.split_once("record ID").unwrap();
+    section.replace("5d1c07e2…", id.trim())
+}
+
+/// The example API, in which a payment with `seconds` runs until the test writes to `~/finish`.
+const API_WITH_HELD_PAYMENTS: &str = r#"mkfifo finish && python3 -c '
+import runpy, time
+time.sleep = lambda seconds: seconds and open("finish").read()
+runpy.run_path("src/oncegate/docker/legacy_api.py", run_name="__main__")'"#;
+
+/// Returns a command that sends the payment with `key`, which [`API_WITH_HELD_PAYMENTS`] holds.
+fn held_payment(key: &str) -> String {
+    let order = format!(r#"{key}", "seconds": "1"#);
+    payment("alice", &order, &format!("-H 'Idempotency-Key: {key}'"))
+}
+
 #[test]
 fn clients_with_keys_stay_protected_while_a_route_without_keys_is_added() {
-    let section = Page::guide("without-keys").section(ALREADY_ENFORCING);
     let mut terminal = Terminal::with_own_oncegate();
+    terminal.stop("api");
+    terminal.serve("api", API_WITH_HELD_PAYMENTS);
+    let section = section_with_noted_id(&mut terminal);
+
     expect_one_payment_with_key(&mut terminal, "earlier");
+    let earlier_retry = payment("alice", "earlier", "-H 'Idempotency-Key: earlier'");
 
     for (step, block) in section.blocks().enumerate() {
+        let key = format!("step-{step}");
+        terminal.run(&format!("{} >/dev/null &", held_payment(&key)));
+        terminal.wait_for(
+            &format!("curl -s 'http://127.0.0.1:9000/api/payments?order_id={key}'"),
+            r#"{"count": 1,…"#,
+        );
+
         terminal.follow_block(&block);
-        expect_one_payment_with_key(&mut terminal, &format!("step-{step}"));
+
+        terminal.run("echo > ~/finish");
+        terminal.expect(&held_payment(&key), "Idempotency-Status: replayed");
+        terminal.expect(&earlier_retry, "Idempotency-Status: replayed");
     }
+    expect_one_payment_with_key(&mut terminal, "later");
     expect_one_payment(&mut terminal, "without-key", "");
 
-    let earlier_retry = payment("alice", "earlier", "-H 'Idempotency-Key: earlier'");
-    terminal.expect(&earlier_retry, "HTTP/1.1 422 …");
+    // Each step makes one payment, and so do the orders `earlier`, `later` and `without-key`.
+    terminal.expect_payments(section.blocks().count() + 3);
+}
 
-    // Each step makes one payment, and so do the orders `earlier` and `without-key`.
-    terminal.expect_payments(section.blocks().count() + 2);
+#[test]
+fn check_of_the_edits_finds_a_wrong_condition_before_any_reload() {
+    let mut terminal = Terminal::with_own_oncegate();
+    let section = section_with_noted_id(&mut terminal)
+        .replace("header:Idempotency-Key", "header:X-Idempotency-Key");
+    let blocks: Vec<_> = section
+        .blocks()
+        .take_while(|block| !block.text.contains("oncegate reload"))
+        .collect();
+    let (check, edits) = blocks.split_last().unwrap();
+
+    for block in edits {
+        terminal.follow_block(block);
+    }
+
+    let (command, expected) = check.text.split_once('\n').unwrap();
+    assert!(!terminal.prints(command.strip_prefix("$ ").unwrap(), expected));
+    expect_one_payment_with_key(&mut terminal, "after-the-check");
+    terminal.expect_payments(1);
+}
+
+fn add_shadow_route(terminal: &Terminal, route: &str) {
+    let file = terminal.file(CONFIG_FILE);
+    terminal.write(
+        CONFIG_FILE,
+        &format!("{file}[[route]]\n{route}mode = \"shadow\"\n"),
+    );
+}
+
+#[test]
+fn clients_with_keys_stay_protected_while_a_form_is_added_on_their_path() {
+    let mut terminal = Terminal::with_own_oncegate();
+    let section = section_with_noted_id(&mut terminal);
+    expect_one_payment_with_key(&mut terminal, "earlier");
+
+    terminal.follow(&section.section("Limit your route to requests with a key"));
+    let route = forms_guide::route().replace("/checkout/preview/", "/api/payments");
+    add_shadow_route(&terminal, &route);
+    terminal.follow(&section.section("Check the edits, and reload"));
+
+    let earlier_retry = payment("alice", "earlier", "-H 'Idempotency-Key: earlier'");
+    terminal.expect(&earlier_retry, "Idempotency-Status: replayed");
+    terminal.expect_payments(1);
 }
 
 #[test]
@@ -195,12 +274,7 @@ fn clients_with_keys_stay_protected_while_a_form_is_added() {
     let mut terminal = Terminal::open();
     terminal.follow(&Page::guide("webhooks").section("Set up an example"));
 
-    let file = terminal.file(CONFIG_FILE);
-    let route = forms_guide::route();
-    terminal.write(
-        CONFIG_FILE,
-        &format!("{file}[[route]]\n{route}mode = \"shadow\"\n"),
-    );
+    add_shadow_route(&terminal, &forms_guide::route());
     terminal.run("oncegate reload");
 
     let titles = ["Make a trial", "Enforce", "Check that it works"];

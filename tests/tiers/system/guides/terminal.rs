@@ -184,6 +184,11 @@ impl Terminal {
         self.expect_within(Duration::ZERO, command, expected);
     }
 
+    /// Returns whether the output of `command` [matches](Output::matches) `expected`.
+    pub(super) fn prints(&mut self, command: &str, expected: &str) -> bool {
+        self.enter(command).matches(expected)
+    }
+
     /// Repeats `command` until its output [matches](Output::matches) `expected`.
     pub(super) fn wait_for(&mut self, command: &str, expected: &str) {
         self.expect_within(DEADLINE, command, expected);
