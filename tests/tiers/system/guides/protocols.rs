@@ -1,7 +1,16 @@
 //! The guides about webhooks, forms and other protocols.
 
+use std::{thread, time::Duration};
+
 use super::terminal::Terminal;
-use crate::support::page::Page;
+use crate::support::{
+    client::Req,
+    page::Page,
+    proxy::Proxy,
+    repo::read_repo_file,
+    sync::Latch,
+    upstream::{Script, Upstream},
+};
 
 /// The guides that add a route, and how many payments each makes.
 const GUIDES: [(&str, usize); 4] = [
@@ -60,4 +69,39 @@ fn form_orders_once_after_its_trial() {
 
     terminal.run("order bob 'lamp&email=bob%40example.com'");
     terminal.expect("oncegate keys list", "…bob@example.com…");
+}
+
+/// A sender such as MLflow retries after 30 seconds, but never after a 409. If the handler fails
+/// after 45 seconds, the event is lost unless the retry has waited for that failure.
+#[test]
+fn other_senders_retry_waits_for_a_slow_failure_and_runs() {
+    let failure = Latch::new();
+    let script_failure = failure.clone();
+    let handler = Upstream::start(Script::on_request(move |exchange| {
+        script_failure.wait();
+        exchange.respond(500, &[], b"failed");
+    }));
+
+    let file = read_repo_file("docs/examples/webhooks.toml");
+    let mut routes = file.split("[[route]]");
+    let route = routes.find(|route| route.contains(r#"name = "other-webhooks""#));
+    let proxy = Proxy::builder(&handler).route(route.unwrap()).start();
+    let delivery = Req::post("/webhooks/other")
+        .header("X-Event-Id", "1")
+        .header("X-Event-Type", "created");
+
+    let mut first = delivery.begin(proxy.address());
+    failure.wait_for_waiters(1);
+    handler.set_script(Script::pay());
+    let mut retry = delivery.begin(proxy.address());
+    proxy.wait_for_waiters(1);
+
+    // The time itself is under test, because the default `wait_timeout` is 10 seconds.
+    thread::sleep(Duration::from_secs(15));
+    failure.open();
+
+    first.response().assert_released(500);
+    retry.response().assert_executed(201);
+    proxy.send(&delivery).assert_replayed(201);
+    assert_eq!(handler.executions_total(), 1);
 }
