@@ -5,6 +5,9 @@ import { element, pluralize, routeLabel, svgElement, withCode } from "./dom.js";
 const MINUTE_MS = 60_000;
 /** How much of its minute a bar of the chart covers. */
 const BAR_WIDTH_RATIO = 0.8;
+/** The least height of a failure in the chart, as a share of the busiest minute, so that its color shows. */
+const MIN_FAILURE_SHARE = 0.04;
+const FAILURES = ["unknown", "server-error"];
 
 /** The legend of each class of answers, which is also the CSS class of its color. */
 const LEGEND = {
@@ -60,21 +63,28 @@ function answerList(title, rows) {
 
 /** Draws one stacked bar per minute. */
 function chart(allSeries, now) {
-  const totals = allSeries[0].by_minute.map(() => 0);
+  const totals = allSeries[0].by_minute.map((_, minute) =>
+    allSeries.reduce((sum, series) => sum + series.by_minute[minute], 0),
+  );
+  const peak = Math.max(...totals);
+
+  const tops = totals.map(() => 0);
   const bars = [];
   for (const series of allSeries) {
-    for (const [minute, height] of series.by_minute.entries()) {
-      if (!height) continue;
+    const minHeight = FAILURES.includes(series.class) ? peak * MIN_FAILURE_SHARE : 0;
+    for (const [minute, count] of series.by_minute.entries()) {
+      if (!count) continue;
 
       // The y axis of SVG points down, so the bars have negative coordinates.
-      totals[minute] += height;
-      const position = { x: minute + (1 - BAR_WIDTH_RATIO) / 2, y: -totals[minute] };
+      const height = Math.max(count, minHeight);
+      tops[minute] += height;
+      const position = { x: minute + (1 - BAR_WIDTH_RATIO) / 2, y: -tops[minute] };
       bars.push(svgElement("rect", { class: series.class, ...position, width: BAR_WIDTH_RATIO, height }));
     }
   }
 
-  const peak = Math.max(...totals);
-  const viewBox = [0, -peak, totals.length, peak].join(" ");
+  const top = Math.max(...tops);
+  const viewBox = [0, -top, totals.length, top].join(" ");
   const attributes = { class: "timeline", viewBox, preserveAspectRatio: "none", "aria-hidden": true };
   const drawing = svgElement("svg", attributes, ...bars);
   const scale = element("p", {}, `Up to ${pluralize(peak, "request")} a minute. Times are in UTC.`);

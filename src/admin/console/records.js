@@ -6,10 +6,10 @@
 
 import { findRecord } from "./api.js";
 import { byId, countRecords, showNotice } from "./dom.js";
-import { RECORD_PREFIX, isResolvable, showDetails } from "./record.js";
+import { RECORD_PREFIX, showDetails } from "./record.js";
 import { confirmResolution } from "./resolve.js";
 import { isRecordId, listWarning, matchingPages, parseList, pastedList, unreadableWarning } from "./search.js";
-import { addRows, listedRecords, removeRows } from "./table.js";
+import { addRows, listedRecords, removeRows, selectedRecords } from "./table.js";
 
 /** No further page is loaded once this many records match. */
 const ROW_LIMIT = 1000;
@@ -104,6 +104,7 @@ function openView(hash) {
 
   // A verdict may have failed while another page was shown. The toolbar grows when the rows arrive,
   // so failures at the edge of the window would be pushed out of it.
+  byId("failures").focus();
   byId("failures").scrollIntoView({ block: "center" });
 }
 
@@ -172,7 +173,7 @@ async function load(delayMs = 0) {
     signal.throwIfAborted();
     await (isRecordId(query) ? loadById(query, signal) : loadMatches(query, signal));
   } catch (error) {
-    if (!signal.aborted) showStatus({ error: listError(error) });
+    if (!signal.aborted) showStatus({ error: `Cannot list the records: ${error.message}` });
   }
 }
 
@@ -252,29 +253,11 @@ function showStatus({ progress = "", placeholder = "", noMatch = "", warning = "
   showNotice("records-error", error);
 }
 
-/** Replaces the rows of `records` with what the store has now, without another scan. */
-async function reread(records) {
-  const { signal } = loading;
+/** A scan is too slow to repeat, so its rows stay, and show the result of the verdict. */
+const askForVerdict = (records, executed) => confirmResolution(records, { executed, keepsRows: view().isScan });
 
-  // The operator may have changed the search while the verdicts were being applied.
-  const ids = new Set(records.map((record) => record.id));
-  const listed = listedRecords().filter((record) => ids.has(record.id));
-  removeRows(listed);
-
-  try {
-    for (const { id, attempt } of listed) {
-      const record = await findRecord(id, signal);
-      signal.throwIfAborted();
-
-      // A later attempt can have other references, so only a new search offers a verdict on it.
-      if (record && (record.attempt === attempt || !isResolvable(record))) addRows([record]);
-    }
-  } catch (error) {
-    if (!signal.aborted) showNotice("records-error", listError(error));
-  }
-}
-
-const listError = (error) => `Cannot list the records: ${error.message}`;
+byId("selected-executed").addEventListener("click", () => askForVerdict(selectedRecords(), true));
+byId("selected-not-executed").addEventListener("click", () => askForVerdict(selectedRecords(), false));
 
 byId("search-form").addEventListener("submit", (event) => {
   event.preventDefault();
@@ -291,7 +274,7 @@ byId("details").addEventListener("submit", (event) => {
   leaveRecord();
 
   const verdict = event.submitter.value;
-  if (verdict) confirmResolution([openedRecord], verdict === "executed");
+  if (verdict) askForVerdict([openedRecord], verdict === "executed");
 });
 
 byId("stop").addEventListener("click", () => {
@@ -330,16 +313,14 @@ addEventListener("keydown", (event) => {
   search.select();
 });
 
-addEventListener("resolved", ({ detail: { changed, isComplete } }) => {
-  if (!viewHash) return;
+// Only an empty list is loaded again. Otherwise the operator would lose their place, and also the
+// rows that failed if the admin API is still unreachable.
+addEventListener("resolved", async () => {
+  if (!viewHash || view().isScan || listedRecords().length) return;
 
-  search.focus();
-
-  // The other records of an incomplete batch keep their rows and their selection. Loading the list
-  // again would remove them if the admin API is still unreachable.
-  if (view().isScan) reread(changed);
-  else if (isComplete) load();
-  else removeRows(changed);
+  await load();
+  // In a low window, the message about the empty list has scrolled the failures out of sight.
+  byId("failures").scrollIntoView({ block: "nearest" });
 });
 
 // The toolbar wraps, so only a measurement tells the style sheet how much of the window it covers.

@@ -1,11 +1,11 @@
 // The confirmation dialog that resolves records. It fires `resolved` on the window when it has
-// finished. In `detail`, `changed` has the records that are no longer as they were listed, and
-// `isComplete` says whether those are all of them.
+// finished, and has updated the table.
 
-import { recordPages, request, storedToken } from "./api.js";
+import { findRecord, recordPages, request, storedToken } from "./api.js";
 import { byId, countRecords, element, showNotice, untrusted, withCode } from "./dom.js";
-import { displayName, isStoredRejection, referenceValues } from "./record.js";
+import { displayName, isResolvable, isStoredRejection, referenceValues } from "./record.js";
 import { findsParts, unreadableWarning } from "./search.js";
+import { focusRow, listedRecords, replaceRows, selectAll } from "./table.js";
 
 const RECORD_CHANGED =
   "Your verdict was not applied, because the record changed after you listed it. " +
@@ -15,19 +15,23 @@ const NEEDS_RESPONSE = "The API answered with a 4xx. Enter the response that ret
 
 const OTHER_BODY = "For a body that is not JSON, use `oncegate keys resolve`.";
 
+const WEBHOOK_RESPONSE =
+  "For a webhook, give the status 200, with the body if the sender expects one. " +
+  "The verdict is final, so you cannot correct the response later.";
+
 const dialog = byId("resolve");
 const fields = byId("resolve-fields");
 
-/**
- * The `records` and the `executed` verdict that the dialog asks the operator to confirm, and the
- * `viewHash` of the view that lists them.
- */
+/** The arguments of `confirmResolution`, and the `viewHash` of the view that lists the records. */
 let pending;
 
 const verdictName = (executed) => (executed ? "executed" : "not executed");
 
-/** Opens the dialog, which asks whether to mark `records` as `executed` or as not executed. */
-export function confirmResolution(records, executed) {
+/**
+ * Opens the dialog, which asks whether to mark `records` as `executed` or as not executed. With
+ * `keepsRows`, the table then shows their new state, and otherwise it drops them.
+ */
+export function confirmResolution(records, { executed, keepsRows }) {
   // The browser lets the operator close the dialog while a batch is running. The dialog then shows
   // that batch again.
   const isBusy = fields.disabled;
@@ -36,7 +40,7 @@ export function confirmResolution(records, executed) {
     return;
   }
 
-  pending = { records, executed, viewHash: location.hash };
+  pending = { records, executed, keepsRows, viewHash: location.hash };
   byId("resolve-form").reset();
 
   const action = `Mark ${countRecords(records.length)} as ${verdictName(executed)}`;
@@ -46,6 +50,7 @@ export function confirmResolution(records, executed) {
   byId("confirm").textContent = action;
   byId("confirm").className = executed ? "primary" : "primary danger";
 
+  byId("webhook-advice").textContent = executed ? webhookAdvice(records) : "";
   byId("status-field").hidden = !executed;
   byId("force-field").hidden = true;
   byId("resolve-error").textContent = "";
@@ -62,6 +67,17 @@ function partialSearchWarning(query) {
     `The search for “${query}” also finds parts of references and IDs. ` +
     "Check that you mean each of these records, or cancel and paste whole references."
   );
+}
+
+const isWebhook = (record) => record.webhook;
+
+function webhookAdvice(records) {
+  if (!records.some(isWebhook)) return "";
+  if (!records.every(isWebhook)) {
+    return "Some of these records belong to webhooks. Mark those separately, with the status 200.";
+  }
+
+  return records.length > 1 ? `${WEBHOOK_RESPONSE} To give a body, mark one record at a time.` : WEBHOOK_RESPONSE;
 }
 
 /** Returns nodes with the names of `records`, separated by commas. */
@@ -81,8 +97,10 @@ function updateForm() {
 
   // Without a response, a declined payment would be reported to its client as executed.
   const needsResponse = pending.executed && pending.records.some(isStoredRejection);
-  byId("status").required = needsResponse || Boolean(body);
-  byId("status-optional").hidden = needsResponse;
+  // A mixed batch needs none, because its other records would get the status of the webhooks.
+  const needsStatus = needsResponse || (pending.executed && pending.records.every(isWebhook));
+  byId("status").required = needsStatus || Boolean(body);
+  byId("status-optional").hidden = needsStatus;
 
   byId("consequence").textContent =
     needsResponse && !status ? NEEDS_RESPONSE : consequence(pending.executed, status, body);
@@ -104,7 +122,8 @@ function consequence(executed, status, body) {
   }
 
   const content = body ? "the body below" : "an empty body";
-  const reply = status ? `status ${status} with ${content}` : "the error response-not-stored";
+  const withoutStatus = byId("status").required ? "the response that you enter" : "the error response-not-stored";
+  const reply = status ? `status ${status} with ${content}` : withoutStatus;
   return (
     `Retries will not reach your API. They will get ${reply}. ` + "If an operation did not run, it will stay undone."
   );
@@ -114,13 +133,13 @@ function consequence(executed, status, body) {
  * Resolves the records one by one. `change` has the members that all of the requests share. A
  * record that has changed or needs a status is skipped, and any other error ends the batch.
  *
- * Returns the number of `resolved` records, the list items of the `failures`, and the records that
- * have `changed`, through this verdict or otherwise.
+ * Returns the `resolved` records, the list items of the `failures`, and the records that have
+ * `changed`, through this verdict or otherwise.
  */
 async function resolveAll({ records, executed }, change) {
   const failures = [];
   const changed = [];
-  let resolved = 0;
+  const resolved = [];
 
   for (const [index, record] of records.entries()) {
     byId("progress").max = records.length;
@@ -131,7 +150,7 @@ async function resolveAll({ records, executed }, change) {
     const body = { ...change, executed, ...seen };
     try {
       await request(`records/${record.id}/resolve`, { body });
-      resolved += 1;
+      resolved.push(record);
       changed.push(record);
     } catch (error) {
       const hasChanged = error.status === 404 || error.status === 409;
@@ -158,13 +177,53 @@ async function resolveAll({ records, executed }, change) {
   return { resolved, failures, changed };
 }
 
-function showResults({ executed, viewHash }, resolved, failures) {
-  const summary = `Marked ${countRecords(resolved)} as ${verdictName(executed)}.`;
-  showNotice("resolved", resolved ? summary : "");
+/**
+ * Returns the `replacements` for the rows of the `changed` records, as `replaceRows` takes them,
+ * and a `readError` if some rows are dropped because their records could not be read.
+ */
+async function readReplacements(changed, { keepsRows }) {
+  const replacements = new Map(changed.map(({ id }) => [id, null]));
+  if (!keepsRows) return { replacements };
+
+  byId("progress").removeAttribute("value");
+  try {
+    for (const { id, attempt } of changed) {
+      // The operator may have changed the search while the verdicts were being applied.
+      if (!listedRecords().some((listed) => listed.id === id)) continue;
+
+      // A later attempt can have other references, so only a new search offers a verdict on it.
+      const record = await findRecord(id);
+      if (record && (record.attempt === attempt || !isResolvable(record))) replacements.set(id, record);
+    }
+  } catch (error) {
+    return { replacements, readError: `Cannot list the changed records: ${error.message}` };
+  }
+  return { replacements };
+}
+
+/** Returns the nodes of the notice about the `resolved` records. */
+function summary(resolved, executed) {
+  if (!resolved.length) return [];
+
+  const text = `Marked ${countRecords(resolved.length)} as ${verdictName(executed)}`;
+  return resolved.length === 1 ? [`${text}: `, untrusted(displayName(resolved[0]))] : [`${text}.`];
+}
+
+function showResults({ executed, viewHash }, resolved, failures, nextRow) {
+  byId("resolved").replaceChildren(...summary(resolved, executed));
   showNotice("failures", ...failures);
 
-  // The operator may have gone to another page while the batch was running.
-  if (failures.length && byId("records-page").hidden) location.hash = viewHash;
+  if (failures.length) {
+    byId("failures").focus({ preventScroll: true });
+
+    // The operator may have gone to another page while the batch was running.
+    if (byId("records-page").hidden) location.hash = viewHash;
+  } else if (document.activeElement !== byId("search")) {
+    // The row gets the focus instead of its checkbox, which a second press of Space would select.
+    (nextRow ?? byId("search")).focus();
+    // The focus alone does not scroll to a row that is partly in view, or back to its reference.
+    nextRow?.scrollIntoView({ block: "nearest", inline: "start" });
+  }
 }
 
 function failureItem(record, message) {
@@ -252,6 +311,11 @@ function showRefusal(refusal) {
 function setBusy(isBusy) {
   fields.disabled = isBusy;
   byId("progress").hidden = !isBusy;
+
+  // The operator can close the dialog early, but must not select rows that are about to move.
+  byId("records-table").inert = isBusy;
+  // However a verdict ends, a row that stayed selected would join the next one.
+  if (!isBusy) selectAll(false);
 }
 
 dialog.addEventListener("submit", async (event) => {
@@ -259,6 +323,7 @@ dialog.addEventListener("submit", async (event) => {
   const status = byId("status").value;
   const body = byId("body").value;
   byId("resolve-error").textContent = "";
+  byId("resolved").textContent = "";
   setBusy(true);
 
   const needsCheck = status && !byId("force").checked;
@@ -276,15 +341,20 @@ dialog.addEventListener("submit", async (event) => {
     change.content_type = "application/json";
   }
   const { resolved, failures, changed } = await resolveAll(pending, change);
-  if (warning) failures.push(element("li", {}, warning));
+
+  // The rows change all at once as the dialog closes, so that none moves under the pointer later.
+  const { replacements, readError } = await readReplacements(changed, pending);
+  for (const text of [warning, readError].filter(Boolean)) failures.push(element("li", {}, text));
 
   setBusy(false);
   dialog.close();
-
-  // The results come last, because the listeners change the list and move the focus.
-  const isComplete = changed.length === pending.records.length;
-  dispatchEvent(new CustomEvent("resolved", { detail: { changed, isComplete } }));
-  showResults(pending, resolved, failures);
+  const nextRow = replaceRows(replacements);
+  dispatchEvent(new Event("resolved"));
+  showResults(pending, resolved, failures, nextRow);
+});
+dialog.addEventListener("close", () => {
+  // A refusal clears the selection, which disables the button that the focus would return to.
+  if (!document.activeElement.closest("header, main")) focusRow(pending.records[0]);
 });
 dialog.addEventListener("input", updateForm);
 byId("cancel").addEventListener("click", () => dialog.close());

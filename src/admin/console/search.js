@@ -2,7 +2,7 @@
 
 import { findRecord, recordPages } from "./api.js";
 import { countRecords } from "./dom.js";
-import { referenceValues } from "./record.js";
+import { isResolvable, referenceValues } from "./record.js";
 
 /** How many values a warning about a list names. */
 const MAX_NAMED_VALUES = 20;
@@ -74,10 +74,12 @@ export async function* matchingPages(filter, query, signal) {
   const parameters = list ? filter : { ...filter, upstream_status: true };
   if (query && !list) parameters.search = query;
 
+  const webhookByRoute = new Map();
   for await (const page of recordPages(parameters, signal)) {
     const records = [];
     for (const record of page.records.filter(isListed)) {
-      records.push(await withOutcome(record, signal));
+      const described = await withOutcome(record, signal);
+      records.push(await withWebhook(described, webhookByRoute, signal));
     }
     yield { ...page, records };
   }
@@ -90,6 +92,18 @@ export async function* matchingPages(filter, query, signal) {
 async function withOutcome(record, signal) {
   if (record.state !== "completed" || record.upstream_status || record.problem) return record;
   return (await findRecord(record.id, signal)) ?? record;
+}
+
+/**
+ * Adds the member `webhook`, which a verdict needs and a listing omits. It depends only on the
+ * route, so one record of each route is read.
+ */
+async function withWebhook(record, webhookByRoute, signal) {
+  if (!isResolvable(record)) return record;
+
+  const webhook = webhookByRoute.get(record.route) ?? (await findRecord(record.id, signal))?.webhook;
+  webhookByRoute.set(record.route, webhook);
+  return { ...record, webhook };
 }
 
 /**

@@ -13,7 +13,6 @@ import {
   untrusted,
 } from "./dom.js";
 import { displayName, isResolvable, recordUrl, referenceValues, references, shortId, stateBadge } from "./record.js";
-import { confirmResolution } from "./resolve.js";
 import { copiedList } from "./search.js";
 
 const EXPIRY_WARNING_MS = 3_600_000;
@@ -22,6 +21,8 @@ const EXPIRY_WARNING_MS = 3_600_000;
 let rows = [];
 
 export const listedRecords = () => rows.map((row) => row.record);
+
+export const focusRow = ({ id }) => rows.find((row) => row.record.id === id)?.node.focus();
 
 /** Adds a row for each of `records` that has none yet. The other rows keep their selection. */
 export function addRows(records) {
@@ -36,15 +37,31 @@ export function addRows(records) {
   updateSelection();
 }
 
-/** Removes the rows of `records`, by default all of them. */
-export function removeRows(records = listedRecords()) {
-  const ids = new Set(records.map((record) => record.id));
-  for (const row of rows) {
-    if (ids.has(row.record.id)) row.node.remove();
-  }
-
-  rows = rows.filter((row) => !ids.has(row.record.id));
+export function removeRows() {
+  rows = [];
+  byId("rows").replaceChildren();
   updateSelection();
+}
+
+/**
+ * Takes a map from IDs to records, and replaces the row of each ID in place. A null removes the row.
+ * Returns the node of the row that follows the last of them, or else of the last row, if any.
+ */
+export function replaceRows(replacements) {
+  const last = rows.findLastIndex((row) => replacements.has(row.record.id));
+  const next = rows[last + 1];
+
+  rows = rows.flatMap((row) => {
+    if (!replacements.has(row.record.id)) return [row];
+
+    const record = replacements.get(row.record.id);
+    const newRows = record ? [newRow(record)] : [];
+    row.node.replaceWith(...newRows.map(({ node }) => node));
+    return newRows;
+  });
+  updateSelection();
+
+  return (next ?? rows.at(-1))?.node;
 }
 
 function newRow(record) {
@@ -58,7 +75,7 @@ function newRow(record) {
   const expiry = record.expires_at ? relativeTime(record.expires_at) : "";
   const node = element(
     "tr",
-    {},
+    { tabindex: -1 },
     element("td", {}, checkbox ?? ""),
     element("td", {}, ...referenceLines(record)),
     element("td", { class: "route" }, routeLabel(record.route ?? "")),
@@ -94,7 +111,12 @@ function detailsLink(record) {
 }
 
 const selectableRows = () => rows.filter((row) => row.checkbox);
-const selectedRecords = () => rows.filter((row) => row.checkbox?.checked).map((row) => row.record);
+export const selectedRecords = () => rows.filter((row) => row.checkbox?.checked).map((row) => row.record);
+
+export function selectAll(isSelected) {
+  for (const row of selectableRows()) row.checkbox.checked = isSelected;
+  updateSelection();
+}
 
 /** Returns the first reference of each row that has one. */
 const leadReferences = () => rows.flatMap((row) => referenceValues(row.record).slice(0, 1));
@@ -119,10 +141,8 @@ function updateSelection() {
 }
 
 byId("records-table").addEventListener("change", ({ target }) => {
-  if (target === byId("select-all")) {
-    for (const row of selectableRows()) row.checkbox.checked = target.checked;
-  }
-  updateSelection();
+  if (target === byId("select-all")) selectAll(target.checked);
+  else updateSelection();
 });
 
 // The arrow keys move the focus to the previous or next row.
@@ -147,6 +167,3 @@ byId("copy").addEventListener("click", ({ target }) => {
   byId("copied").className = `notice ${isCopied && !omitted ? "success" : "warning"}`;
   showNotice("copied", isCopied ? message : "The browser did not allow the page to copy.");
 });
-
-byId("selected-executed").addEventListener("click", () => confirmResolution(selectedRecords(), true));
-byId("selected-not-executed").addEventListener("click", () => confirmResolution(selectedRecords(), false));

@@ -169,6 +169,46 @@ async function expectInView(locator) {
 const scrollToRow = (page, number) =>
   page.locator(`#rows tr:nth-child(${number})`).evaluate((row) => row.scrollIntoView({ block: "center" }));
 
+const rowOf = (page, reference) => page.locator("#rows tr", { has: page.getByText(reference, { exact: true }) });
+const checkboxOf = (page, reference) => page.getByLabel(`Select ${reference}`, { exact: true });
+
+/** Selects the rows of `references`, and opens the confirmation. */
+async function chooseInToolbar(page, verdict, ...references) {
+  for (const reference of references) await checkboxOf(page, reference).check();
+  await button(page, `Mark as ${verdict}`).click();
+}
+
+async function chooseInDetails(page, verdict, reference) {
+  await rowOf(page, reference).getByTitle("Show details").click();
+  await page.locator("#details").getByRole("button", { name: `Mark as ${verdict}` }).click();
+}
+
+async function submitVerdict(page) {
+  await page.getByLabel("Reason").fill("checked the ledger");
+  await press(page, "Enter");
+}
+
+/** Submits the confirmation, and waits for its end. */
+async function confirmVerdict(page) {
+  await submitVerdict(page);
+  await page.locator("#resolve").waitFor({ state: "hidden" });
+}
+
+const expectNoSelection = async (page) => assert.equal(await page.locator("#records-table :checked").count(), 0);
+
+/** Returns the `[red, green, blue]` of each pixel on the vertical line through the middle of `locator`. */
+async function pixelsDown(locator) {
+  const { x, y, width, height } = await locator.boundingBox();
+  const png = await locator.page().screenshot({ clip: { x: x + width / 2, y, width: 1, height }, caret: "initial" });
+
+  return locator.page().evaluate(async (bytes) => {
+    const image = await createImageBitmap(new Blob([new Uint8Array(bytes)]));
+    const canvas = new OffscreenCanvas(1, image.height).getContext("2d");
+    canvas.drawImage(image, 0, 0);
+    return Array.from({ length: image.height }, (_, row) => [...canvas.getImageData(0, row, 1, 1).data.slice(0, 3)]);
+  }, [...png]);
+}
+
 /** Asserts that axe finds no violation of WCAG 2.2 AA, in light and in dark. */
 async function expectAccessible(page) {
   const tags = ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa", "wcag22aa"];
@@ -207,24 +247,21 @@ const scenarios = {
     const page = await open(browser);
     await signIn(page);
     await listView(page, argument, 40);
-    await page.getByLabel("Select order-25").check();
-    const confirm = async () => {
-      await page.getByLabel("Reason").fill("checked the ledger");
-      await press(page, "Enter");
-      await page.locator("#resolve").waitFor({ state: "hidden" });
-    };
 
-    // The verdict starts in the row's details, because the toolbar is out of sight in a low window.
     await page.route("**", (route) => route.abort());
+    const failure = page.locator("#failures", { hasText: "order-25: oncegate did not respond." });
     for (const viewport of [DESKTOP, NARROW, PHONE, ZOOMED]) {
       await page.setViewportSize(viewport);
-      await page.locator("#rows tr", { hasText: "order-25" }).getByTitle("Show details").click();
-      await page.locator("#details").getByRole("button", { name: "Mark as not executed" }).click();
-      await confirm();
+      for (const choose of [chooseInDetails, chooseInToolbar]) {
+        await choose(page, "not executed", "order-25");
+        await confirmVerdict(page);
 
-      await expectInView(page.locator("#failures", { hasText: "order-25: oncegate did not respond." }));
+        await press(page, "Enter");
+        await expectFocus(failure);
+        await expectInView(failure);
+        assert.equal(await page.locator("#selection").textContent(), "0 of 40 records selected");
+      }
       await screenshot(page, `failed-verdict-${viewport.width}`);
-      assert.equal(await page.locator("#selection").textContent(), "1 of 40 records selected");
     }
     await page.unroute("**");
 
@@ -237,12 +274,134 @@ const scenarios = {
     await page.evaluate(() => (location.hash = `#record/${"0".repeat(64)}`));
     await expectInView(page.getByText("No record has this ID."));
 
-    await scrollToRow(page, 25);
-    await button(page, "Mark as not executed").click();
-    await confirm();
+    await chooseInToolbar(page, "not executed", "order-25");
+    await confirmVerdict(page);
     await waitForText(page, "0 of 39 records");
-    await expectInView(page.getByText("Marked 1 record as not executed."));
+    await expectInView(page.getByText("Marked 1 record as not executed: order-25"));
     assert.equal(await page.locator("#failures li").count(), 0);
+  },
+
+  async selectionAfterVerdict(browser) {
+    const page = await open(browser);
+    await signIn(page);
+    await listView(page, argument, 40);
+
+    await page.route(/\/resolve$/, (route) => route.abort(), { times: 1 });
+    await chooseInToolbar(page, "executed", "order-25", "order-26");
+    await confirmVerdict(page);
+    await expectNoSelection(page);
+
+    // The check for shared references fails, which leaves the dialog open.
+    await page.route(/\/records\?/, (route) => route.abort(), { times: 1 });
+    await chooseInToolbar(page, "executed", "order-25");
+    await page.getByLabel("Status to replay").fill("201");
+    await submitVerdict(page);
+    await page.locator("#resolve-error").waitFor();
+    await button(page, "Cancel").click();
+    await expectNoSelection(page);
+    await expectFocus(rowOf(page, "order-25"));
+
+    // The verdict is about another record than the selected one, and inherits nothing from the last.
+    await checkboxOf(page, "order-25").check();
+    await chooseInDetails(page, "executed", "order-10");
+    for (const field of ["Reason", "Status to replay"]) assert.equal(await page.getByLabel(field).inputValue(), "");
+    await confirmVerdict(page);
+    await expectNoSelection(page);
+
+    await chooseInToolbar(page, "not executed", "order-3");
+    const names = page.getByLabel("Affected records");
+    assert.equal(await names.textContent(), "order-3");
+    assert.equal(await style(names, "color"), await style(page.locator("body"), "color"));
+    await confirmVerdict(page);
+  },
+
+  async placeAfterVerdict(browser) {
+    const page = await open(browser);
+    await signIn(page);
+    await listView(page, argument, 40);
+    const notice = page.locator("#resolved");
+    const expectPlace = async (next, text) => {
+      await expectFocus(rowOf(page, next));
+      // A second press of the key that confirmed the verdict must do nothing.
+      await press(page, "Enter");
+      await expectInView(rowOf(page, next).locator(".lead"));
+      await expectInView(notice);
+      assert.equal(await notice.textContent(), text);
+      await expectNoSelection(page);
+    };
+
+    // The keyboard reaches the toolbar without scrolling.
+    await scrollToRow(page, 20);
+    const { y } = await rowOf(page, "order-19").boundingBox();
+    await checkboxOf(page, "order-20").press("Space");
+    await press(page, "/", "Tab", "Tab", "Tab", "Enter");
+    await confirmVerdict(page);
+    await expectPlace("order-21", "Marked 1 record as executed: order-20");
+    assert.equal((await rowOf(page, "order-19").boundingBox()).y, y);
+    await screenshot(page, "verdict");
+    await expectAccessible(page);
+    await press(page, "Space");
+    await expectNoSelection(page);
+    await press(page, "Tab");
+    await expectFocus(checkboxOf(page, "order-21"));
+
+    for (const [index, viewport] of [DESKTOP, NARROW, PHONE, ZOOMED].entries()) {
+      const [first, second, third, fourth] = [0, 1, 2, 3].map((offset) => `order-${21 + 4 * index + offset}`);
+      await page.setViewportSize(viewport);
+
+      await chooseInDetails(page, "executed", first);
+      await confirmVerdict(page);
+      await expectPlace(second, `Marked 1 record as executed: ${first}`);
+      await screenshot(page, `verdict-${viewport.width}`);
+
+      await chooseInToolbar(page, "not executed", second, third);
+      await confirmVerdict(page);
+      await expectPlace(fourth, "Marked 2 records as not executed.");
+
+      // The focus moves on from the lower edge of the window, where the notice is.
+      await checkboxOf(page, "order-16").evaluate((checkbox) => {
+        checkbox.focus();
+        checkbox.scrollIntoView({ block: "end" });
+      });
+      for (let step = 0; step < 3; step++) {
+        await press(page, "ArrowDown");
+        await expectInView(focused(page));
+      }
+    }
+
+    await chooseInToolbar(page, "not executed", "order-40");
+    await confirmVerdict(page);
+    await expectPlace("order-39", "Marked 1 record as not executed: order-40");
+  },
+
+  async slowVerdict(browser) {
+    const page = await open(browser);
+    await signIn(page);
+    await listView(page, argument, 40);
+    const references = await listedReferences(page);
+    const recordRead = /\/records\/\w+$/;
+
+    await chooseInToolbar(page, "executed", "order-20");
+    const neighbor = await checkboxOf(page, "order-21").boundingBox();
+    const resume = await holdRequests(page, recordRead);
+    await Promise.all([page.waitForRequest(recordRead), submitVerdict(page)]);
+    assert.deepEqual(await listedReferences(page), references);
+
+    // Closing the dialog early does not let the operator select a row.
+    await page.locator("#resolve").evaluate((dialog) => dialog.close());
+    await page.mouse.click(neighbor.x + 5, neighbor.y + 5);
+    assert.equal(await checkboxOf(page, "order-21").isChecked(), false);
+
+    resume();
+    await rowOf(page, "order-20").getByText("Marked as executed by an operator").waitFor();
+    assert.deepEqual(await listedReferences(page), references);
+    assert.deepEqual(await checkboxOf(page, "order-21").boundingBox(), neighbor);
+
+    await page.route(recordRead, (route) => route.abort());
+    await chooseInToolbar(page, "executed", "order-30");
+    await confirmVerdict(page);
+    await expectInView(page.getByText("Cannot list the changed records"));
+    await expectInView(page.getByText("Marked 1 record as executed: order-30"));
   },
 
   async interruptedBatch(browser) {
@@ -268,6 +427,7 @@ const scenarios = {
     await signIn(page);
     await waitForText(page, "0 of 39 records");
     await expectInView(failures.filter({ hasText: "Stopped with 39 records unconfirmed." }));
+    await expectFocus(page.locator("#failures"));
   },
 
   async interruptedScan(browser) {
@@ -320,6 +480,7 @@ const scenarios = {
     await page.context().setOffline(true);
     resumeVerdict();
     await expectInView(page.getByText("Stopped with 1 record unconfirmed."));
+    await expectFocus(page.locator("#failures"));
     await page.context().setOffline(false);
 
     // A token that is refused during the check leads to the sign-in, and no dialog covers it.
@@ -335,18 +496,32 @@ const scenarios = {
     const page = await openQueue(browser, 2);
     assert.deepEqual(await listedReferences(page), ["evt-1", "order-1"]);
     await prepareVerdict(page, "executed");
+    await waitForText(page, "Some of these records belong to webhooks.");
     await button(page, "Mark 2 records as executed").click();
-    await waitForText(page, "Marked 1 record as executed.");
+    await waitForText(page, "Marked 1 record as executed: order-1");
     const failure = await page.locator("#failures").textContent();
     assert.match(failure, /^evt-1: .*status 200.*not JSON.*oncegate keys resolve\.$/);
     assert.deepEqual(await listedReferences(page), ["evt-1"]);
     await screenshot(page, "webhook");
     await expectAccessible(page);
 
-    await button(page, "Refresh").click();
-    await waitForText(page, "0 of 1 record");
-    await prepareVerdict(page, "executed");
-    await page.getByLabel("Status to replay").fill("200");
+    const advice = page.getByText(/give the status 200, with the body if the sender expects one.*final/);
+    await chooseInToolbar(page, "not executed", "evt-1");
+    assert.equal(await advice.count(), 0);
+    await button(page, "Cancel").click();
+
+    await chooseInDetails(page, "executed", "evt-1");
+    await submitVerdict(page);
+    const status = page.getByLabel("Status to replay");
+    await expectFocus(status);
+    assert.equal(await status.inputValue(), "");
+    assert.equal(await page.getByLabel("Reason").inputValue(), "checked the ledger");
+    assert.doesNotMatch(await page.locator("#resolve").innerText(), /Status to replay \(optional|response-not-stored/);
+    await screenshot(page, "webhook-status");
+
+    await status.fill("200");
+    await advice.waitFor();
+    await expectAccessible(page);
     const body = page.getByLabel("JSON body");
     await body.fill("[accepted]");
     assert.match(await body.evaluate((field) => field.validationMessage), /oncegate keys resolve/);
@@ -476,11 +651,31 @@ const scenarios = {
     const [barColor] = await styles(page.locator(".timeline .unknown"), "fill");
     assert.equal(await style(page.locator(".key.unknown"), "backgroundColor", "::before"), barColor);
     await screenshot(page, "forced-colors");
+  },
 
-    await page.emulateMedia({ forcedColors: "none" });
-    const [outline] = await styles(page.locator(".timeline rect"), "stroke");
-    expectContrast(outline, await style(page.locator("body"), "backgroundColor"), 3);
-    await screenshot(page, "timeline");
+  async rareFailures(browser) {
+    const page = await open(browser);
+
+    // Every poll gets the first report, so that the bars do not move when the next minute starts.
+    let report;
+    await page.route(/\/report$/, async (route) => {
+      report ??= await (await route.fetch()).json();
+      await route.fulfill({ json: report });
+    });
+    await signIn(page);
+    const keyColor = (name) => style(page.locator(`.key.${name}`), "backgroundColor", "::before");
+
+    for (const colorScheme of ["dark", "light"]) {
+      await page.emulateMedia({ colorScheme });
+      for (const name of ["unknown", "server-error"]) {
+        const pixels = await pixelsDown(page.locator(`.timeline .${name}`).first());
+        assert.ok(pixels.map((pixel) => `rgb(${pixel.join(", ")})`).includes(await keyColor(name)), `${name}: ${pixels}`);
+      }
+
+      const background = await style(page.locator(".timeline"), "backgroundColor");
+      for (const outline of await styles(page.locator(".timeline rect"), "stroke")) expectContrast(outline, background, 3);
+      await screenshot(page, `timeline-${colorScheme}`);
+    }
   },
 
   async pastedList(browser) {
@@ -572,7 +767,7 @@ const scenarios = {
     await prepareVerdict(page, "not executed");
     assert.equal(await page.getByText("also finds parts").count(), 0);
     await button(page, "Mark 1 record as not executed").click();
-    await waitForText(page, "Marked 1 record as not executed.");
+    await waitForText(page, "Marked 1 record as not executed: order-1");
   },
 
   async copyReferences(browser) {
@@ -790,7 +985,8 @@ const scenarios = {
     assert.ok(!(await page.content()).includes("stored-body"));
     // The first Enter has no effect, because the reason is missing.
     await press(page, "Enter", ..."booked", "Tab", ..."201", "Tab", ...'{"id":7}', "Tab", "Tab", "Enter");
-    await waitForText(page, "Marked 1 record as executed.");
+    await waitForText(page, `Marked 1 record as executed: ${argument}`);
+    assert.equal(await page.locator("body script, img[onerror]").count(), 0);
   },
 
   async support(browser) {
@@ -843,7 +1039,7 @@ const scenarios = {
     await button(page, "Mark as not executed").click();
     await page.getByLabel("Reason").fill("checked the ledger");
     await button(page, "Mark 1 record as not executed").click();
-    await waitForText(page, "Marked 1 record as not executed.");
+    await waitForText(page, "Marked 1 record as not executed: order-2");
     await prepareVerdict(page, "executed");
     await button(page, "Mark 1 record as executed").click();
     await waitForText(page, "Marked as executed by an operator");
@@ -903,10 +1099,12 @@ const scenarios = {
     await prepareVerdict(first, "executed");
     await prepareVerdict(second, "not executed");
     await press(first, "Enter");
-    await waitForText(first, "Marked 1 record as executed.");
+    await waitForText(first, "Marked 1 record as executed: order-1");
+    await second.setViewportSize({ width: 320, height: 256 });
     await press(second, "Enter");
     await waitForText(second, "order-1: Your verdict was not applied");
     await waitForText(second, "There are no unknown outcomes.");
+    await expectInView(second.locator("#failures"));
     await screenshot(second, "conflict");
   },
 
@@ -920,7 +1118,7 @@ const scenarios = {
     await page.getByLabel("Status to replay").fill("202");
     await page.getByLabel("Attach the response anyway").check();
     await button(page, "Mark 1 record as executed").click();
-    await waitForText(page, "Marked 1 record as executed.");
+    await waitForText(page, "Marked 1 record as executed: order-1");
   },
 
   async overview(browser) {

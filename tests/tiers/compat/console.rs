@@ -24,6 +24,9 @@ use crate::{
     tools,
 };
 
+/// Each view of the records, with a status of the API that puts a resolvable record in it.
+const VIEWS: [(&str, u16); 3] = [("Unknown", 502), ("Server errors", 500), ("All", 500)];
+
 fn browse_url(scenario: &str, url: &str, token: &str, argument: &str) {
     let screenshots = concat!(env!("CARGO_TARGET_TMPDIR"), "/console");
     tools::stdout(tools::node("console.js").args([scenario, url, token, screenshots, argument]));
@@ -122,7 +125,7 @@ fn verdict_reaches_only_the_pasted_references_in_every_view() {
     let orders: Vec<_> = (1..=40).map(|number| format!("order-{number}")).collect();
     let (booked, lost) = orders.split_at(5);
 
-    for (view, status) in [("Unknown", 502), ("Server errors", 500), ("All", 500)] {
+    for (view, status) in VIEWS {
         let upstream = Upstream::start(Script::on_request({
             let booked = booked.to_vec();
             move |exchange| {
@@ -170,8 +173,8 @@ fn proxy_with_forty_records(upstream: &Upstream, redis: &RedisServer, status: u1
 }
 
 #[test]
-fn failed_verdict_is_in_sight_and_keeps_its_row_in_every_view() {
-    for (view, status) in [("Unknown", 502), ("Server errors", 500), ("All", 500)] {
+fn failed_verdict_is_in_sight_has_the_focus_and_keeps_its_row_in_every_view() {
+    for (view, status) in VIEWS {
         let (upstream, redis) = (Upstream::payments(), RedisServer::start());
         let proxy = proxy_with_forty_records(&upstream, &redis, status);
 
@@ -180,6 +183,42 @@ fn failed_verdict_is_in_sight_and_keeps_its_row_in_every_view() {
         proxy
             .send(&payment("order-25", "order-25"))
             .assert_executed(201);
+    }
+}
+
+#[test]
+fn record_of_an_earlier_verdict_does_not_join_the_next_in_any_view() {
+    for (view, status) in VIEWS {
+        let (upstream, redis) = (Upstream::payments(), RedisServer::start());
+        let proxy = proxy_with_forty_records(&upstream, &redis, status);
+
+        browse("selectionAfterVerdict", &proxy, view);
+
+        for order in ["order-3", "order-10", "order-25", "order-26"] {
+            proxy.send(&payment(order, order));
+        }
+        assert_eq!(upstream.executions("order-3"), 1, "{view}");
+        assert_eq!(upstream.executions_total(), 1, "{view}");
+    }
+}
+
+#[test]
+fn verdict_keeps_the_place_in_the_list_in_every_view() {
+    for (view, status) in VIEWS {
+        let (upstream, redis) = (Upstream::payments(), RedisServer::start());
+        let proxy = proxy_with_forty_records(&upstream, &redis, status);
+
+        browse("placeAfterVerdict", &proxy, view);
+    }
+}
+
+#[test]
+fn slow_verdict_replaces_its_row_in_place() {
+    for view in ["Server errors", "All"] {
+        let (upstream, redis) = (Upstream::payments(), RedisServer::start());
+        let proxy = proxy_with_forty_records(&upstream, &redis, 500);
+
+        browse("slowVerdict", &proxy, view);
     }
 }
 
@@ -216,7 +255,7 @@ fn axe_finds_no_violation_on_a_phone() {
 }
 
 #[test]
-fn webhook_without_a_status_fails_alone_in_its_batch() {
+fn webhook_needs_a_status_and_fails_alone_in_a_mixed_batch() {
     let (upstream, redis) = (Upstream::payments(), RedisServer::start());
     let route = "name = 'events'\npath = '/events'\noutcome = 'webhook'\nreference = ['key']";
     let proxy = builder(&upstream, &redis).route(route).start();
@@ -327,6 +366,27 @@ fn every_page_has_its_own_title_and_axe_finds_no_violation() {
 fn fields_have_enough_contrast_and_forced_colors_hide_nothing() {
     let (upstream, redis) = (Upstream::payments(), RedisServer::start());
     browse("colors", &proxy_with_three_states(&upstream, &redis), "");
+}
+
+#[test]
+fn rare_failures_keep_their_colors_in_the_chart() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream)
+        .route("name = 'trial'\npath = '/trial'\nmode = 'shadow'")
+        .start();
+    proxy.send(&Req::post("/trial").auth("a").key("k"));
+    for number in 0..300 {
+        let request = Req::pay(&number.to_string());
+        proxy.send(&request).assert_executed(201);
+    }
+
+    make_unknown(&proxy, &upstream, &Req::pay("lost"));
+    upstream.set_script(Script::on_request(|exchange| {
+        exchange.respond(500, &[], b"")
+    }));
+    proxy.send(&Req::pay("failed")).assert_executed(500);
+
+    browse("rareFailures", &proxy, "");
 }
 
 #[test]
