@@ -17,6 +17,7 @@ use crate::support::{
     proxy::{Proxy, ProxyBuilder, run_cli_in},
     repo::{code_blocks, read_repo_file},
     report,
+    scripts::execute_and_disconnect,
     shadow::{send_and_count, shadow_stats},
     sync::Latch,
     upstream::{Exchange, Script, Upstream},
@@ -398,6 +399,49 @@ fn test_for_the_key_ignores_its_quotes() {
         proxy.send(&request).assert_marked(201, status);
     }
     assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
+fn retry_cannot_move_its_key_to_a_route_that_would_execute_it_again() {
+    let upstream = Upstream::start(execute_and_disconnect());
+    let by_id = ("by-id", "", "key.sources = ['json:/id']\nunknown = 'retry'");
+    let config = |lines| with_routes(&upstream, &[("pay", HAS_KEY, lines), by_id]);
+
+    let (code, output) = cli(&config(""), &["check"]);
+    assert_eq!(code, 78, "{output}");
+    assert!(output.contains("`fingerprint.headers`"), "{output}");
+
+    let proxy = config("fingerprint.headers = ['Idempotency-Key']").start();
+    let request = call(r#"{"id": "k"}"#);
+    proxy
+        .send(&request.clone().key("k"))
+        .assert_problem(502, "outcome-unknown", "unknown");
+    proxy
+        .send(&request)
+        .assert_problem(422, "key-reused", "mismatch");
+    assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
+fn test_for_the_key_is_refused_only_if_a_retry_could_get_other_rules() {
+    let upstream = Upstream::payments();
+    let retrying = "key.header = 'X-Id'\nunknown = 'retry'";
+    let pay = ("pay", "'header:X-Id'", retrying);
+    let with_lines = |lines| [pay, ("rest", "", lines)];
+
+    for (routes, code) in [
+        // `[defaults]` reads `Idempotency-Key`, and holds an unknown outcome.
+        (&[pay][..], 78),
+        (&with_lines(""), 78),
+        (&with_lines("unknown = 'retry'"), 0),
+        (&with_lines("key.header = 'X-Id'"), 0),
+        (&with_lines("key.sources = ['request-hash']"), 0),
+        (&with_lines("key.per_path = true"), 0),
+        (&with_lines("mode = 'shadow'"), 0),
+    ] {
+        let result = cli(&with_routes(&upstream, routes), &["check"]);
+        assert_eq!(result.0, code, "{routes:?}\n{}", result.1);
+    }
 }
 
 #[test]
