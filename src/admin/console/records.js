@@ -254,7 +254,8 @@ function showStatus({ progress = "", placeholder = "", noMatch = "", warning = "
 }
 
 /** A scan is too slow to repeat, so its rows stay, and show the result of the verdict. */
-const askForVerdict = (records, executed) => confirmResolution(records, { executed, keepsRows: view().isScan });
+const keepsRows = () => view()?.isScan;
+const askForVerdict = (records, executed) => confirmResolution(records, { executed, keepsRows });
 
 byId("selected-executed").addEventListener("click", () => askForVerdict(selectedRecords(), true));
 byId("selected-not-executed").addEventListener("click", () => askForVerdict(selectedRecords(), false));

@@ -9,7 +9,8 @@ import { focusRow, listedRecords, replaceRows, selectAll } from "./table.js";
 
 const RECORD_CHANGED =
   "Your verdict was not applied, because the record changed after you listed it. " +
-  "A response may have arrived, or another operator may have resolved it; see the audit log.";
+  "A response may have arrived, or another operator may have resolved it; see the audit log. " +
+  "Press Refresh to see whether it still needs a verdict.";
 
 const NEEDS_RESPONSE = "The API answered with a 4xx. Enter the response that retries should get instead.";
 
@@ -28,8 +29,8 @@ let pending;
 const verdictName = (executed) => (executed ? "executed" : "not executed");
 
 /**
- * Opens the dialog, which asks whether to mark `records` as `executed` or as not executed. With
- * `keepsRows`, the table then shows their new state, and otherwise it drops them.
+ * Opens the dialog, which asks whether to mark `records` as `executed` or as not executed. If
+ * `keepsRows()` holds at the end, the table shows their new state, and otherwise it drops them.
  */
 export function confirmResolution(records, { executed, keepsRows }) {
   // The browser lets the operator close the dialog while a batch is running. The dialog then shows
@@ -183,7 +184,7 @@ async function resolveAll({ records, executed }, change) {
  */
 async function readReplacements(changed, { keepsRows }) {
   const replacements = new Map(changed.map(({ id }) => [id, null]));
-  if (!keepsRows) return { replacements };
+  if (!keepsRows()) return { replacements };
 
   byId("progress").removeAttribute("value");
   try {

@@ -149,6 +149,8 @@ byId("records-table").addEventListener("change", ({ target }) => {
 byId("records-table").addEventListener("keydown", (event) => {
   const step = { ArrowUp: -1, ArrowDown: 1 }[event.key];
   const row = event.target.closest("tr");
+  // Space would scroll a row that has the focus out of sight.
+  if (event.key === " " && event.target === row) event.preventDefault();
   if (!step || !row) return;
 
   event.preventDefault();

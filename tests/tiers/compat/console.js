@@ -341,7 +341,7 @@ const scenarios = {
     await screenshot(page, "verdict");
     await expectAccessible(page);
     await press(page, "Space");
-    await expectNoSelection(page);
+    await expectPlace("order-21", "Marked 1 record as executed: order-20");
     await press(page, "Tab");
     await expectFocus(checkboxOf(page, "order-21"));
 
