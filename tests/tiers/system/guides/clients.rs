@@ -170,14 +170,21 @@ fn expect_one_payment_with_key(terminal: &mut Terminal, key: &str) {
     expect_one_payment(terminal, key, &format!("-H 'Idempotency-Key: {key}'"));
 }
 
-/// Returns [`ALREADY_ENFORCING`] with the record ID that the reader notes before the edits.
+/// Returns [`ALREADY_ENFORCING`] with the values that the reader notes before the edits.
 fn section_with_noted_id(terminal: &mut Terminal) -> Page {
     let section = Page::guide("without-keys").section(ALREADY_ENFORCING);
     terminal.follow_block(&section.blocks().next().unwrap());
 
     let explanation = terminal.run("explain -H 'Idempotency-Key: K-1'");
-    let (_, id) = explanation.split_once("record ID").unwrap();
-    section.replace("5d1c07e2…", id.trim())
+    let noted = |label| {
+        let value = explanation
+            .lines()
+            .find_map(|line| line.strip_prefix(label));
+        value.unwrap().trim()
+    };
+    section
+        .replace("f37452f7…", noted("fingerprint"))
+        .replace("5d1c07e2…", noted("record ID"))
 }
 
 /// The example API, in which a payment with `seconds` runs until the test writes to `~/finish`.
