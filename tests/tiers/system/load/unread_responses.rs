@@ -111,10 +111,20 @@ fn stall_h2_replays(
     (0..connections).map(stall).collect()
 }
 
-/// Runs `attack`, which returns its open connections and executes the key `unread`. Resident memory
-/// may reach 1.5 times the budget. With a smaller budget than the default, the idle process is not
-/// counted.
+/// Like [`survive_within`], where resident memory may reach 1.5 times the budget.
 fn survive<T>(backend: &Backend, budget_mib: u64, attack: impl FnOnce(&Proxy) -> T) {
+    survive_within(backend, budget_mib, budget_mib * 3 / 2, attack);
+}
+
+/// Runs `attack`, which returns its open connections and executes the key `unread`. Resident memory
+/// must stay below `limit_mib`. With a smaller budget than the default, the idle process is not
+/// counted.
+fn survive_within<T>(
+    backend: &Backend,
+    budget_mib: u64,
+    limit_mib: u64,
+    attack: impl FnOnce(&Proxy) -> T,
+) {
     let upstream = upstream();
     let proxy = start_proxy(backend, &upstream, budget_mib);
     let idle = if budget_mib < 256 {
@@ -138,7 +148,7 @@ fn survive<T>(backend: &Backend, budget_mib: u64, attack: impl FnOnce(&Proxy) ->
 
     let peak = (proxy.peak_memory() - idle) / MIB;
     println!("peak memory: {peak} MiB with a budget of {budget_mib} MiB");
-    assert!(peak < budget_mib * 3 / 2, "{peak} MiB");
+    assert!(peak < limit_mib, "{peak} MiB");
     drop(connections);
     proxy.wait_until("body memory is released", || body_memory(&proxy) == 0.0);
     assert_eq!(
@@ -182,10 +192,13 @@ fn stall_first_responses(proxy: &Proxy, length: usize, count: usize) -> Vec<Clie
     others
 }
 
+/// The allocator keeps freed bodies resident for a while. That can add 60 MiB to this attack,
+/// whatever the budget. `docs/reference/limits.md` allows the whole process 128 MiB more than the
+/// budget, and the responses of the attack are larger than that together.
 #[test]
 fn shed_first_response_is_replayed() {
-    survive(&Backend::redis(), 64, |proxy| {
-        let clients = stall_first_responses(proxy, LARGE, 150);
+    survive_within(&Backend::redis(), 64, 64 + 96, |proxy| {
+        let clients = stall_first_responses(proxy, LARGE, 300);
         assert_eq!(
             proxy
                 .send(&request(&plain(LARGE), "unread"))
