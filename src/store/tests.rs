@@ -64,8 +64,8 @@ pub(crate) struct Faults {
     /// The number of pings so far.
     pub(crate) pings: usize,
     pub(crate) settings_error: Option<fn() -> StoreError>,
-    write_error: Option<fn() -> StoreError>,
-    read_error: Option<fn() -> StoreError>,
+    pub(crate) write_error: Option<fn() -> StoreError>,
+    pub(crate) read_error: Option<fn() -> StoreError>,
     /// The replies to the next reads, which then do not reach the records.
     next_reads: VecDeque<Result<Option<Row>, StoreError>>,
     /// The reply to the next write, which then does not reach the records.
@@ -74,7 +74,7 @@ pub(crate) struct Faults {
     /// with a partition.
     has_quarantined_shard: bool,
     /// Runs after the next write has been applied, and before it is acknowledged.
-    after_next_write: Option<Box<dyn FnOnce() + Send>>,
+    pub(crate) after_next_write: Option<Box<dyn FnOnce() + Send>>,
     /// The result of the health check. `None` makes the check fail.
     health: Option<Health>,
 }
