@@ -6,15 +6,19 @@ use std::{net::IpAddr, sync::Arc, time::Duration};
 use futures_util::future::BoxFuture;
 use http::{Request, request::Parts};
 use oncegate_core::{
-    idempotency::{HashKey, RouteName, identity::caller::ClientCertificate, samples},
+    idempotency::{
+        HashKey, IdempotencyKey, RouteName, identity::caller::ClientCertificate, samples,
+    },
     routes::{Matcher, OwnFields, Route, RouteTable},
 };
+use parking_lot::Mutex;
 use tempfile::TempDir;
 use test_support::panics::PanicCheck;
 use tokio::net::UnixListener;
 
 use super::{
     ConfigSnapshot, ListenAddress, Proxy, Settings,
+    access_log::AccessLog,
     reply::cors,
     request::{
         RequestContext,
@@ -24,17 +28,26 @@ use super::{
 };
 use crate::{
     runtime::{memory_budget::MemoryBudget, shutdown::Shutdown},
-    store,
+    store::{self, Store, tests::Faults},
     telemetry::{metrics::Metrics, otlp::Tracer},
-    upstream::{self, Target, Upstream},
+    upstream::{self, HttpVersion, Target, Upstream},
 };
 
 /// Long enough that only a test with a paused clock reaches it.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
+/// The ways in which a test can vary its [`Fixture`].
+#[derive(Default)]
+pub(super) struct Options {
+    pub(super) store: Option<Arc<Store>>,
+    pub(super) upstream_http: Option<HttpVersion>,
+    pub(super) hash_key: Option<HashKey>,
+}
+
 /// A request on the `[defaults]` route, and the listener of its upstream.
 pub(super) struct Fixture {
     pub(super) context: RequestContext,
+    pub(super) key: IdempotencyKey,
     pub(super) upstream: UnixListener,
     _directory: TempDir,
     _panics: PanicCheck,
@@ -42,11 +55,24 @@ pub(super) struct Fixture {
 
 impl Fixture {
     pub(super) async fn new(head: Parts) -> Self {
+        Self::with_options(head, Options::default()).await
+    }
+
+    pub(super) async fn with_store_faults() -> (Self, Arc<Mutex<Faults>>) {
+        let (store, faults) = store::tests::stub();
+        let options = Options {
+            store: Some(store),
+            ..Options::default()
+        };
+        (Self::with_options(head(), options).await, faults)
+    }
+
+    pub(super) async fn with_options(head: Parts, options: Options) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let socket_path = directory.path().join("api.sock");
         let listener = UnixListener::bind(&socket_path).unwrap();
 
-        let proxy = proxy_for(Target::Unix(socket_path)).await;
+        let proxy = proxy_for(Target::Unix(socket_path), options).await;
         let config = proxy.config.load_full();
         let client = Arc::new(ConnectedClient);
         let validated = validate_head(&head, proxy.pseudonym.as_str()).unwrap();
@@ -54,6 +80,7 @@ impl Fixture {
 
         Self {
             context,
+            key: IdempotencyKey::parse(b"k1", &samples::policy().key).unwrap(),
             upstream: listener,
             _directory: directory,
             _panics: PanicCheck::new(),
@@ -63,6 +90,17 @@ impl Fixture {
     pub(super) fn route(&self) -> &Arc<Route> {
         &self.context.config.routes.defaults
     }
+
+    pub(super) fn access_log(&self) -> AccessLog {
+        AccessLog::new(&Request::new(()), &self.context.proxy, None)
+    }
+
+    /// Waits for the executions and background writes, as a shutdown does.
+    pub(super) async fn wait_for_outcome_tasks(&self) {
+        let tasks = &self.context.proxy.outcome_tasks;
+        tasks.close();
+        tasks.wait().await;
+    }
 }
 
 pub(super) fn head() -> Parts {
@@ -71,8 +109,9 @@ pub(super) fn head() -> Parts {
     head
 }
 
-async fn proxy_for(target: Target) -> Arc<Proxy> {
+async fn proxy_for(target: Target, options: Options) -> Arc<Proxy> {
     let upstream_settings = upstream::Settings {
+        http: options.upstream_http.unwrap_or(HttpVersion::Http1),
         max_execution: TIMEOUT,
         ..upstream::tests::settings(target)
     };
@@ -95,12 +134,16 @@ async fn proxy_for(target: Target) -> Arc<Proxy> {
     let metrics = Metrics::new();
     let config = ConfigSnapshot::new(settings(), routes, upstream, verifier, tracer, &metrics);
 
-    let store = store::open(&store::tests::settings()).await.unwrap();
+    let store = match options.store {
+        Some(store) => store,
+        None => store::open(&store::tests::settings()).await.unwrap(),
+    };
+    let hash_key = options.hash_key.unwrap_or(HashKey::PLAIN);
     let shutdown = Shutdown::default();
 
     // `Proxy::new` resizes the budget to `body_memory`.
     let memory = MemoryBudget::new(0);
-    Proxy::new(config, store, HashKey::PLAIN, shutdown, metrics, memory)
+    Proxy::new(config, store, hash_key, shutdown, metrics, memory)
 }
 
 fn settings() -> Settings {

@@ -245,3 +245,53 @@ impl SeenCauses {
         error
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::{sync::Arc, time::Duration};
+
+    use oncegate_core::{idempotency::policy::InFlight, routes::Route};
+
+    use super::*;
+    use crate::proxy::{
+        protect::{claim, operation::tests::operation},
+        samples::{Fixture, head},
+    };
+
+    /// The other request may have completed during the wait, and its record expired since.
+    #[tokio::test]
+    async fn request_hash_is_not_claimed_after_a_wait_as_long_as_its_window() {
+        let window = Duration::from_secs(5);
+        let fixture = Fixture::new(head()).await;
+        let _other_request = claim::tests::written(&fixture).await;
+
+        let mut route = Route::clone(fixture.route());
+        route.policy.in_flight = InFlight::Wait {
+            timeout: 100 * window,
+        };
+        let route = Arc::new(route);
+        let mut operation = Operation {
+            route: &route,
+            ..operation(&fixture)
+        };
+        operation.claim_request.window = Some(window);
+
+        let mut acquirer = Acquirer::new(&operation);
+        let mut io = RecordIo::new(&operation, BootTime::now());
+        let wait = WaitState::Direct;
+
+        let Step::Claim { expect, previous } = acquirer.next_step(Event::Start, &wait, &io) else {
+            panic!("the request should try to claim its key");
+        };
+        let found = io.claim(expect, previous).await.unwrap();
+        let step = acquirer.next_step(found, &wait, &io);
+        assert!(matches!(step, Step::Wait(_)), "{step:?}");
+
+        acquirer.last_transition = claim::tests::time_ago(window);
+        let step = acquirer.next_step(Event::Done, &wait, &io);
+        assert!(
+            matches!(step, Step::Reject(Rejection::InProgress { .. })),
+            "{step:?}"
+        );
+    }
+}

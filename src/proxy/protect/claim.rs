@@ -383,16 +383,45 @@ fn may_have_written_claim(failure: StoreFailure) -> bool {
 pub(super) mod tests {
     use std::pin::pin;
 
+    use futures_util::FutureExt;
     use oncegate_core::idempotency::{State, samples};
+    use parking_lot::Mutex;
+    use tokio::time::sleep;
 
     use super::*;
-    use crate::proxy::samples::{Fixture, head};
+    use crate::{
+        proxy::samples::{Fixture, head},
+        store::{checks::suspension::SuspendReason, tests::Faults},
+    };
+
+    const UNKNOWN: Disposition = Disposition::Unknown {
+        reason: UnknownReason::InternalError,
+        response: None,
+    };
+
+    pub(in crate::proxy::protect) fn unreachable() -> StoreError {
+        StoreError::Unreachable("a test".into())
+    }
+
+    fn no_reply() -> StoreError {
+        StoreError::Indeterminate("a test".into())
+    }
+
+    pub(in crate::proxy::protect) fn time_ago(ago: Duration) -> BootTime {
+        let ago_millis = u64::try_from(ago.as_millis()).unwrap();
+        BootTime::from_millis(BootTime::now().as_millis() - ago_millis)
+    }
+
+    fn claim(fixture: &Fixture) -> Claim {
+        samples::claim(1, &fixture.route().policy)
+    }
+
+    fn unwritten(fixture: &Fixture, claim: Claim) -> Box<ClaimGuard> {
+        Box::new(ClaimGuard::new(&fixture.context, fixture.route(), claim))
+    }
 
     pub(in crate::proxy::protect) async fn written(fixture: &Fixture) -> ClaimGuard {
-        let route = fixture.route();
-        let claim = samples::claim(1, &route.policy);
-
-        let mut guard = ClaimGuard::new(&fixture.context, route, claim);
+        let mut guard = *unwritten(fixture, claim(fixture));
         assert_eq!(guard.write(Expect::Absent).await.unwrap(), Event::Done);
         guard
     }
@@ -403,11 +432,62 @@ pub(super) mod tests {
         guard
     }
 
-    async fn stored_state(fixture: &Fixture) -> Option<State> {
-        let id = samples::claim(1, &fixture.route().policy).id;
+    async fn dispatched(fixture: &Fixture) -> Box<ClaimGuard> {
+        let guard = registered(fixture).await;
+        assert!(guard.dispatch());
+        Box::new(guard)
+    }
+
+    /// Makes a write that no guard knows of.
+    async fn apply(fixture: &Fixture, expect: Expect, write: Write) {
+        let store = &fixture.context.proxy.store;
+        let swapped = store.swap(&claim(fixture).id, expect, &write).await;
+        assert!(matches!(
+            swapped,
+            Ok(SwapResult::Applied | SwapResult::Recreated)
+        ));
+    }
+
+    pub(in crate::proxy::protect) async fn lose_record(fixture: &Fixture) {
+        apply(fixture, Expect::HeldBy(claim(fixture).token), Write::Delete).await;
+    }
+
+    pub(in crate::proxy::protect) async fn stored_state(fixture: &Fixture) -> Option<State> {
+        let id = claim(fixture).id;
 
         let stored = fixture.context.proxy.store.read(&id).await.unwrap()?;
         Some(stored.record.state)
+    }
+
+    /// Writes the claim of `guard`. Its first copy gets no reply, and is not applied.
+    async fn write_twice(guard: &mut ClaimGuard, faults: &Mutex<Faults>) -> Event {
+        faults.lock().write_error = Some(no_reply);
+        let mut writing = pin!(guard.write(Expect::Absent));
+        assert!(writing.as_mut().now_or_never().is_none());
+
+        faults.lock().write_error = None;
+        writing.await.unwrap()
+    }
+
+    /// Lets a delayed write recreate the claim after its release.
+    async fn assert_delayed_write_does_not_block_the_key(fixture: &Fixture) {
+        let claim = claim(fixture);
+
+        sleep(claim.lease / 2).await;
+        apply(fixture, Expect::Absent, claim.acquire()).await;
+
+        sleep(claim.lease).await;
+        assert_eq!(stored_state(fixture).await, None);
+    }
+
+    /// Renews the lease of `guard` during an upstream call that takes `time`.
+    async fn renew_for(guard: &ClaimGuard, time: Duration) {
+        guard.renew_during(pin!(sleep(time))).await;
+    }
+
+    /// Returns a time that includes the first renewal, and no second one.
+    fn past_first_renewal(guard: &ClaimGuard) -> Duration {
+        guard.claim.lease / lease::RENEWALS_PER_LEASE + Duration::from_millis(10)
     }
 
     #[tokio::test]
@@ -439,5 +519,209 @@ pub(super) mod tests {
             assert!(fixture.context.proxy.outcome_tasks.is_empty());
             assert_eq!(stored_state(&fixture).await, Some(State::Claimed));
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn guard_dropped_after_dispatch_stores_an_unknown_outcome() {
+        for is_finishing in [false, true] {
+            let (fixture, faults) = Fixture::with_store_faults().await;
+            let guard = dispatched(&fixture).await;
+
+            if is_finishing {
+                faults.lock().write_error = Some(no_reply);
+                assert!(guard.finish(UNKNOWN, None).now_or_never().is_none());
+                faults.lock().write_error = None;
+            } else {
+                drop(guard);
+            }
+
+            fixture.wait_for_outcome_tasks().await;
+            let state = stored_state(&fixture).await;
+            assert!(matches!(state, Some(State::Unknown { .. })), "{state:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn delayed_copy_of_a_claim_that_conflicted_is_released() {
+        let (fixture, faults) = Fixture::with_store_faults().await;
+        let other = samples::claim(2, &fixture.route().policy);
+        apply(&fixture, Expect::Absent, other.acquire()).await;
+
+        let mut guard = unwritten(&fixture, claim(&fixture));
+        let event = write_twice(&mut guard, &faults).await;
+        assert!(matches!(event, Event::Found(Some(_))));
+        drop(guard);
+
+        apply(&fixture, Expect::HeldBy(other.token), other.release()).await;
+        assert_delayed_write_does_not_block_the_key(&fixture).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn delayed_copy_of_an_unused_claim_is_released() {
+        let (fixture, faults) = Fixture::with_store_faults().await;
+        let mut guard = unwritten(&fixture, claim(&fixture));
+        assert_eq!(write_twice(&mut guard, &faults).await, Event::Done);
+
+        guard.release().await;
+        assert_delayed_write_does_not_block_the_key(&fixture).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn delayed_copy_of_an_unsafe_claim_is_released() {
+        let (fixture, faults) = Fixture::with_store_faults().await;
+        let mut guard = unwritten(&fixture, claim(&fixture));
+
+        faults.lock().write_error = Some(|| StoreError::UnsafeClaim(SuspendReason::DataLoss));
+        assert!(guard.write(Expect::Absent).await.is_err());
+        faults.lock().write_error = None;
+
+        guard.release().await;
+        assert_delayed_write_does_not_block_the_key(&fixture).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn claim_that_a_delayed_renewal_recreates_is_released() {
+        let (fixture, faults) = Fixture::with_store_faults().await;
+        let guard = dispatched(&fixture).await;
+
+        faults.lock().write_error = Some(no_reply);
+        renew_for(&guard, past_first_renewal(&guard)).await;
+        faults.lock().write_error = None;
+
+        assert!(guard.finish(Disposition::Release, None).await);
+        assert_delayed_write_does_not_block_the_key(&fixture).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn failed_release_of_an_unused_claim_is_repeated_before_shutdown() {
+        let (fixture, faults) = Fixture::with_store_faults().await;
+        let guard = Box::new(written(&fixture).await);
+
+        faults.lock().write_error = Some(unreachable);
+        guard.release().await;
+        // This lets the first attempts in the background fail too.
+        sleep(Duration::from_secs(1)).await;
+        faults.lock().write_error = None;
+
+        fixture.wait_for_outcome_tasks().await;
+        assert_eq!(stored_state(&fixture).await, None);
+    }
+
+    /// Without the record, the next retry would execute as a new key.
+    #[tokio::test(start_paused = true)]
+    async fn unused_takeover_restores_the_unknown_outcome() {
+        for is_dropped in [false, true] {
+            let fixture = Fixture::new(head()).await;
+            let first = samples::claim(2, &fixture.route().policy);
+            apply(&fixture, Expect::HeldBy(first.token), first.finish(UNKNOWN)).await;
+            let unknown = stored_state(&fixture).await.unwrap();
+
+            let takeover = Claim {
+                previous: Some(Box::new(first.record(unknown.clone()))),
+                ..claim(&fixture)
+            };
+            let mut guard = unwritten(&fixture, takeover);
+            let written = guard.write(Expect::OutcomeUnknown(first.token)).await;
+            assert_eq!(written.unwrap(), Event::Done);
+
+            if is_dropped {
+                drop(guard);
+                sleep(Duration::from_secs(1)).await;
+            } else {
+                guard.release().await;
+            }
+            assert_eq!(stored_state(&fixture).await, Some(unknown));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn outcome_is_stored_within_a_second_after_an_outage() {
+        let (fixture, faults) = Fixture::with_store_faults().await;
+        let guard = dispatched(&fixture).await;
+        let half_lease = guard.claim.lease / 2;
+
+        faults.lock().write_error = Some(unreachable);
+        assert!(!guard.finish(UNKNOWN, None).await);
+        sleep(half_lease).await;
+        faults.lock().write_error = None;
+
+        sleep(Duration::from_secs(1)).await;
+        let state = stored_state(&fixture).await;
+        assert!(matches!(state, Some(State::Unknown { .. })), "{state:?}");
+    }
+
+    /// The store's clock is not paused, so a recreated record stands in for a renewed lease.
+    #[tokio::test(start_paused = true)]
+    async fn failed_renewal_is_repeated_before_the_next_one_is_due() {
+        let (fixture, faults) = Fixture::with_store_faults().await;
+        let guard = dispatched(&fixture).await;
+        lose_record(&fixture).await;
+
+        faults.lock().write_error = Some(unreachable);
+        let short_outage = async {
+            sleep(past_first_renewal(&guard)).await;
+            faults.lock().write_error = None;
+        };
+        tokio::join!(renew_for(&guard, guard.claim.lease / 2), short_outage);
+
+        assert_eq!(stored_state(&fixture).await, Some(State::Claimed));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn failed_renewal_does_not_allow_a_dispatch() {
+        let (fixture, faults) = Fixture::with_store_faults().await;
+        let mut guard = registered(&fixture).await;
+        guard.lease = Lease::new(guard.claim.lease, time_ago(guard.claim.lease / 2));
+
+        faults.lock().write_error = Some(no_reply);
+        renew_for(&guard, past_first_renewal(&guard)).await;
+
+        assert!(!guard.dispatch());
+    }
+
+    /// The store starts the lease when it applies the renewal, however late its reply arrives.
+    #[tokio::test(start_paused = true)]
+    async fn renewal_whose_reply_took_half_the_lease_does_not_allow_a_dispatch() {
+        const SHORT_LEASE: Duration = Duration::from_millis(100);
+
+        for is_record_lost in [false, true] {
+            let (fixture, faults) = Fixture::with_store_faults().await;
+            let mut guard = registered(&fixture).await;
+            guard.lease = Lease::new(SHORT_LEASE, BootTime::now());
+            if is_record_lost {
+                lose_record(&fixture).await;
+            }
+
+            // A lease uses the real clock.
+            let delay_reply = || std::thread::sleep(SHORT_LEASE / 2);
+            faults.lock().after_next_write = Some(Box::new(delay_reply));
+            renew_for(&guard, past_first_renewal(&guard)).await;
+
+            assert!(faults.lock().after_next_write.is_none());
+            assert!(!guard.dispatch());
+        }
+    }
+
+    /// With `unknown = "retry"`, a retry takes over an expired claim unless this process holds it.
+    #[tokio::test(start_paused = true)]
+    async fn expired_claim_is_held_until_it_is_taken_over() {
+        let fixture = Fixture::new(head()).await;
+        let guard = dispatched(&fixture).await;
+        let Claim { request, token, .. } = claim(&fixture);
+        let in_flight = &fixture.context.proxy.in_flight;
+
+        let mut expiring = claim(&fixture);
+        expiring.request.lease = Duration::from_millis(1);
+        apply(&fixture, Expect::HeldBy(token), expiring.renew()).await;
+        std::thread::sleep(2 * expiring.lease);
+
+        renew_for(&guard, past_first_renewal(&guard)).await;
+        assert!(in_flight.holder(&request.id).is_some());
+
+        let takeover = samples::claim(2, &fixture.route().policy);
+        apply(&fixture, Expect::OutcomeUnknown(token), takeover.acquire()).await;
+
+        renew_for(&guard, past_first_renewal(&guard)).await;
+        assert!(in_flight.holder(&request.id).is_none());
     }
 }

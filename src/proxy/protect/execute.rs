@@ -518,12 +518,64 @@ impl Execution {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use http::header::SET_COOKIE;
+    use http_body_util::BodyExt;
+    use oncegate_core::idempotency::{State, StoredBody, StoredResponse};
+    use tokio::{
+        io::{AsyncReadExt, AsyncWriteExt},
+        net::UnixStream,
+    };
 
     use super::*;
-    use crate::proxy::{
-        protect::claim::tests::registered,
-        samples::{Fixture, head},
+    use crate::{
+        proxy::{
+            body::Body,
+            protect::{
+                claim::tests::{registered, stored_state, unreachable},
+                operation::tests::operation,
+            },
+            samples::{Fixture, Options, head},
+        },
+        runtime::shutdown::Phase,
+        upstream::HttpVersion,
     };
+
+    async fn claim_and_execute(fixture: &Fixture) -> Result<Executed, ProxyError> {
+        let guard = Box::new(registered(fixture).await);
+        let access = &mut fixture.access_log();
+        execute(&operation(fixture), guard, Destination::Any, None, access).await
+    }
+
+    /// Executes a request whose chunked response pauses after its head and one chunk. Returns the
+    /// client's body, and the upstream's end of the connection.
+    async fn begin_slow_response(fixture: &Fixture, header: &str) -> (Body, UnixStream) {
+        let upstream = async {
+            let (mut peer, _) = fixture.upstream.accept().await.unwrap();
+            peer.read_u8().await.unwrap();
+
+            let start = format!(
+                "HTTP/1.1 201 Created\r\n{header}\r\nTransfer-Encoding: chunked\r\n\r\n\
+                 5\r\nfirst\r\n"
+            );
+            peer.write_all(start.as_bytes()).await.unwrap();
+            peer
+        };
+
+        let (executed, peer) = tokio::join!(claim_and_execute(fixture), upstream);
+        let Ok(Executed::Reply(reply)) = executed else {
+            panic!("the client should get the response's head");
+        };
+        (reply.response.into_body(), peer)
+    }
+
+    async fn stored_response(fixture: &Fixture) -> StoredResponse {
+        fixture.wait_for_outcome_tasks().await;
+
+        let Some(State::Completed(response)) = stored_state(fixture).await else {
+            panic!("the record should be completed");
+        };
+        response
+    }
 
     #[tokio::test]
     async fn call_without_a_recipient_continues_after_the_response_timeout() {
@@ -582,5 +634,82 @@ mod tests {
         ));
         let max_execution = context.config.upstream.settings().max_execution;
         assert!(finished.upstream_time >= max_execution);
+    }
+
+    #[tokio::test]
+    async fn aborted_http2_request_has_an_unknown_outcome() {
+        for reason in [UnknownReason::Shutdown, UnknownReason::UpstreamTimeout] {
+            let options = Options {
+                upstream_http: Some(HttpVersion::Http2),
+                ..Options::default()
+            };
+            let fixture = Fixture::with_options(head(), options).await;
+            let context = &fixture.context;
+
+            let silent_upstream = async {
+                let (peer, _) = fixture.upstream.accept().await.unwrap();
+                let mut connection = h2::server::handshake(peer).await.unwrap();
+                let stream = connection.accept().await.unwrap().unwrap();
+
+                if reason == UnknownReason::Shutdown {
+                    context.proxy.shutdown.advance(Phase::GraceExpired);
+                } else {
+                    tokio::time::pause();
+                    tokio::time::advance(context.config.upstream.settings().max_execution).await;
+                }
+                (connection, stream)
+            };
+            let _open = tokio::join!(claim_and_execute(&fixture), silent_upstream);
+
+            let unknown = State::Unknown {
+                reason,
+                response: None,
+            };
+            assert_eq!(stored_state(&fixture).await, Some(unknown));
+        }
+    }
+
+    #[tokio::test]
+    async fn cookies_are_stored_neither_as_headers_nor_as_trailers() {
+        let fixture = Fixture::new(head()).await;
+        let (_body, mut peer) = begin_slow_response(&fixture, "Set-Cookie: session=1").await;
+
+        let end = b"0\r\nSet-Cookie: session=2\r\nX-Sum: 5\r\n\r\n";
+        peer.write_all(end).await.unwrap();
+
+        let StoredResponse { headers, body, .. } = stored_response(&fixture).await;
+        assert!(headers.iter().all(|(name, _)| name != SET_COOKIE));
+
+        let StoredBody::Full { trailers, .. } = body else {
+            panic!("the body should be stored");
+        };
+        let names: Vec<_> = trailers.iter().map(|(name, _)| name.as_str()).collect();
+        assert_eq!(names, ["x-sum"]);
+    }
+
+    #[tokio::test]
+    async fn abandoned_response_that_outlasts_max_execution_is_not_replayed() {
+        let fixture = Fixture::new(head()).await;
+        let (body, _peer) = begin_slow_response(&fixture, "Content-Type: text/plain").await;
+
+        drop(body);
+        tokio::time::pause();
+
+        let stored = stored_response(&fixture).await;
+        assert_eq!(stored.body, StoredBody::NotStored(NotStored::Broken));
+    }
+
+    /// No retry can get such a response, so its client has the only copy.
+    #[tokio::test]
+    async fn response_that_is_too_large_to_store_is_delivered_while_the_store_is_down() {
+        let (fixture, faults) = Fixture::with_store_faults().await;
+        let (body, mut peer) = begin_slow_response(&fixture, "Content-Type: text/plain").await;
+        faults.lock().write_error = Some(unreachable);
+
+        let limit = usize::try_from(fixture.route().policy.max_response_body).unwrap();
+        let rest = format!("{limit:x}\r\n{}\r\n0\r\n\r\n", "x".repeat(limit));
+        let (_, received) = tokio::join!(peer.write_all(rest.as_bytes()), body.collect());
+
+        assert_eq!(received.unwrap().to_bytes().len(), "first".len() + limit);
     }
 }

@@ -563,6 +563,18 @@ mod tests {
         assert!(table.records.lock().is_empty());
     }
 
+    /// Otherwise a retry could be bypassed, or take over again, while the takeover is running.
+    #[test]
+    fn replaced_execution_does_not_hide_its_takeover() {
+        let table = Arc::new(InFlightTable::default());
+        let replaced = table.register(ID, ClaimKind::New).unwrap();
+        let _takeover = table.register(ID, ClaimKind::Takeover).unwrap();
+        assert_eq!(table.local_execution(&ID), Some(LocalExecution::Executing));
+
+        drop(replaced);
+        assert_eq!(table.local_execution(&ID), Some(LocalExecution::Executing));
+    }
+
     #[tokio::test(start_paused = true)]
     async fn renew_now_waits_for_store_ack() {
         let state = Arc::new(InFlightState::new());

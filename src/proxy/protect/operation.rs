@@ -197,3 +197,108 @@ fn collect_details(
         ..RequestDetails::default()
     })
 }
+
+#[cfg(test)]
+pub(super) mod tests {
+    use http::{header::AUTHORIZATION, request::Parts};
+    use oncegate_core::idempotency::{
+        HashKey, StoreKey, message::JsonPointer, policy::BodyFormat, samples,
+    };
+
+    use super::*;
+    use crate::{
+        proxy::{
+            body::CheckedBody,
+            protect::identify::{Identified, identify},
+            samples::{Fixture, Options, head},
+        },
+        upstream::Destination,
+    };
+
+    /// Returns a request without a body for the record of [`samples::claim`].
+    pub(in crate::proxy::protect) fn operation(fixture: &Fixture) -> Operation<'_> {
+        Operation {
+            context: &fixture.context,
+            probe_values: None,
+            route: fixture.route(),
+            key: &fixture.key,
+            intent: Intent::Execute,
+            claim_request: samples::claim_request(&fixture.route().policy),
+            body: Bytes::new(),
+            body_hash: None,
+            echo: None,
+            stamp_insertion: None,
+            is_caller_verified: false,
+        }
+    }
+
+    fn head_with_credential() -> Parts {
+        let mut head = head();
+        let credential = HeaderValue::from_static("Bearer alice");
+        head.headers.insert(AUTHORIZATION, credential);
+        head
+    }
+
+    async fn read<'a>(fixture: &'a Fixture, route: &'a Arc<Route>) -> (Caller, Operation<'a>) {
+        let Fixture { context, key, .. } = fixture;
+        let access = &mut fixture.access_log();
+
+        let identified = identify(context, route, &Destination::Any, access).await;
+        let Ok(Identified::Caller(caller)) = identified else {
+            panic!("the caller should be identified");
+        };
+
+        let body = body::full(Bytes::from_static(br#"{"id":1}"#));
+        let upload = &mut CheckedBody::new(body, Version::HTTP_11);
+        let operation = Operation::read(context, route, key, &caller, upload, None, access).await;
+        (caller, operation.unwrap())
+    }
+
+    /// Returns the name and the value of each hash that is stored for a fixed request.
+    async fn stored_hashes(hash_key: HashKey) -> [(&'static str, Vec<u8>); 5] {
+        let options = Options {
+            hash_key: Some(hash_key),
+            ..Options::default()
+        };
+        let fixture = Fixture::with_options(head_with_credential(), options).await;
+
+        let mut route = Route::clone(fixture.route());
+        route.policy.fingerprint.body = BodyFormat::None;
+        route.policy.fingerprint.echo = Some(JsonPointer::parse("/id").unwrap());
+        let route = Arc::new(route);
+
+        let (_, operation) = read(&fixture, &route).await;
+        let request = &operation.claim_request;
+        let to_vec = |hash: Option<HeaderValue>| hash.unwrap().as_bytes().to_vec();
+        [
+            ("record ID", request.id.0.to_vec()),
+            ("fingerprint", request.fingerprint.0.to_vec()),
+            ("caller", request.caller.0.to_vec()),
+            ("body", to_vec(operation.body_hash.clone())),
+            ("echo", to_vec(operation.echo_hash())),
+        ]
+    }
+
+    /// A plain hash would let a reader of the store test guesses at a credential or a body.
+    #[tokio::test]
+    async fn every_stored_hash_depends_on_the_hash_key() {
+        let plain = stored_hashes(HashKey::PLAIN).await;
+        assert_eq!(stored_hashes(HashKey::PLAIN).await, plain);
+
+        let keyed = stored_hashes(StoreKey::new([1; 32]).hash_key()).await;
+        for (plain, keyed) in plain.iter().zip(&keyed) {
+            assert_ne!(plain, keyed);
+        }
+    }
+
+    /// With another ID, a retry would not find the record that an earlier version has stored.
+    #[tokio::test]
+    async fn record_id_is_derived_from_the_namespace() {
+        let fixture = Fixture::new(head_with_credential()).await;
+        let (caller, operation) = read(&fixture, fixture.route()).await;
+
+        let namespace = &fixture.context.config.settings.namespace;
+        let id = RecordId::derive(namespace, &caller, &fixture.key);
+        assert_eq!(operation.claim_request.id, id);
+    }
+}

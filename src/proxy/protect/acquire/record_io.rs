@@ -581,11 +581,11 @@ impl<'a> Waiting<'a> {
 
 #[cfg(test)]
 mod tests {
-    use oncegate_core::idempotency::{IdempotencyKey, State, samples};
+    use oncegate_core::idempotency::State;
 
     use super::*;
     use crate::proxy::{
-        protect::claim,
+        protect::{claim, operation::tests::operation},
         samples::{Fixture, head},
     };
 
@@ -595,21 +595,7 @@ mod tests {
         let winner = claim::tests::written(&fixture).await;
         let winning_record = winner.claim().record(State::Claimed);
 
-        let route = fixture.route();
-        let key = IdempotencyKey::parse(b"k1", &route.policy.key).unwrap();
-        let operation = Operation {
-            context: &fixture.context,
-            probe_values: None,
-            route,
-            key: &key,
-            intent: Intent::Execute,
-            claim_request: samples::claim_request(&route.policy),
-            body: bytes::Bytes::new(),
-            body_hash: None,
-            echo: None,
-            stamp_insertion: None,
-            is_caller_verified: false,
-        };
+        let operation = operation(&fixture);
         let mut loser = RecordIo::new(&operation, BootTime::now());
 
         let claimed = loser.claim(Expect::Absent, None).await;
@@ -624,5 +610,25 @@ mod tests {
 
         let read = loser.read().await;
         assert!(matches!(read, Event::Found(Some(found)) if found.record == winning_record));
+    }
+
+    /// A cancellation is never dispatched, so nothing else would keep it from reporting that the
+    /// running operation was not executed.
+    #[tokio::test]
+    async fn claim_is_not_handed_over_while_this_process_executes_its_lost_record() {
+        let fixture = Fixture::new(head()).await;
+        let _running = claim::tests::registered(&fixture).await;
+        claim::tests::lose_record(&fixture).await;
+
+        let operation = Operation {
+            intent: Intent::Cancel,
+            ..operation(&fixture)
+        };
+        let mut cancellation = RecordIo::new(&operation, BootTime::now());
+        let claimed = cancellation.claim(Expect::Absent, None).await;
+        assert_eq!(claimed, Ok(Event::Done));
+
+        let handover = cancellation.hand_over(&mut KeyQuota::Due);
+        assert!(matches!(handover, Handover::Refused(Event::Conflict)));
     }
 }

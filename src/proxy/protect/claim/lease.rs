@@ -209,7 +209,10 @@ mod tests {
 
     use super::*;
     use crate::{
-        proxy::protect::inflight::{ClaimKind, InFlightTable},
+        proxy::protect::{
+            claim::tests::time_ago,
+            inflight::{ClaimKind, InFlightTable},
+        },
         store,
         telemetry::metrics::Metrics,
     };
@@ -229,11 +232,6 @@ mod tests {
             window: None,
         };
         request.to_claim(ClaimToken([2; 16]), None)
-    }
-
-    fn time_ago(ago: Duration) -> BootTime {
-        let ago_millis = u64::try_from(ago.as_millis()).unwrap();
-        BootTime::from_millis(BootTime::now().as_millis() - ago_millis)
     }
 
     /// Stores [`claim`], then renews it with `token`.

@@ -354,8 +354,7 @@ mod tests {
             for write in [claim.finish(unknown()), Write::Delete] {
                 retry_in_background(proxy, claim.clone(), write, ());
             }
-            proxy.outcome_tasks.close();
-            let retries_ended = proxy.outcome_tasks.wait();
+            let retries_ended = fixture.wait_for_outcome_tasks();
             tokio::time::timeout(claim.lease, retries_ended)
                 .await
                 .unwrap();

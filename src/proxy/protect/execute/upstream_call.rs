@@ -540,11 +540,13 @@ impl BufferedRequest {
 mod tests {
     use futures_util::FutureExt;
     use http::{HeaderName, HeaderValue};
+    use http_body_util::BodyExt;
+    use oncegate_core::idempotency::{Expect, samples};
     use tokio::{io::AsyncReadExt, net::UnixStream};
 
     use super::*;
     use crate::proxy::{
-        protect::claim::tests::registered,
+        protect::{claim::tests::registered, inflight::ClaimKind},
         samples::{Fixture, head},
     };
 
@@ -694,6 +696,71 @@ mod tests {
                 UpstreamResult::NotSent(NotSent::Unreachable(_))
             ));
             assert_nothing_was_sent(&fixture).await;
+        }
+    }
+
+    #[tokio::test]
+    async fn request_is_not_sent_if_half_the_lease_passes_while_it_connects() {
+        // These are the first try and the second.
+        for freshness in [Freshness::Recent, Freshness::New] {
+            let fixture = Fixture::new(head()).await;
+            let mut claim = samples::claim(1, &fixture.route().policy);
+            claim.request.lease = Duration::from_millis(200);
+
+            let mut guard = ClaimGuard::new(&fixture.context, fixture.route(), claim);
+            guard.write(Expect::Absent).await.unwrap();
+            assert!(guard.register(ClaimKind::New));
+
+            let mut call = call(&fixture, &guard, Vec::new());
+            let permit = call.acquire_permit().await.unwrap();
+            let mut notice = TimeoutNotice::Unsent(|| {});
+            let mut trying = Box::pin(call.try_once(&permit, freshness, &mut notice));
+            assert!(trying.as_mut().now_or_never().is_none());
+
+            // A lease uses the real clock.
+            std::thread::sleep(guard.claim().lease / 2);
+            let (tried, ()) = tokio::join!(trying, assert_nothing_was_sent(&fixture));
+            assert!(matches!(tried, Err(TryError::NotSent(NotSent::StaleLease))));
+        }
+    }
+
+    #[tokio::test]
+    async fn request_whose_connection_closed_before_the_first_write_may_be_sent_again() {
+        let fixture = Fixture::new(head()).await;
+        let guard = registered(&fixture).await;
+        let mut call = call(&fixture, &guard, Vec::new());
+
+        let upstream = &fixture.context.config.upstream;
+        let checkout = upstream.checkout(Freshness::New, ConnectionPurpose::Protected);
+        let connection = checkout.await.unwrap();
+        let request = call.build_request().unwrap();
+        assert!(guard.dispatch());
+
+        // After this, a write to the Unix socket fails at once.
+        let peer = accept(&fixture).await.into_std().unwrap();
+        peer.shutdown(std::net::Shutdown::Both).unwrap();
+
+        let mut notice = TimeoutNotice::Unsent(|| {});
+        let tried = call.send_and_wait(connection, request, &mut notice).await;
+        assert!(matches!(tried, Err(TryError::Retryable(_))));
+    }
+
+    /// A probe would not find an operation that was sent without its stamp.
+    #[tokio::test]
+    async fn both_tries_carry_the_stamp() {
+        let fixture = Fixture::new(head()).await;
+        let context = &fixture.context;
+        let stamp = StampText {
+            text: "stamp".to_owned(),
+            from_end: 1,
+        };
+        let mut outgoing =
+            BufferedRequest::new(head(), &context.inbound, &"{}".into(), Some(stamp));
+
+        for _ in 0..2 {
+            let request = outgoing.build(&context.proxy, &context.config).unwrap();
+            let body = request.into_body().collect().await.unwrap();
+            assert_eq!(body.to_bytes(), "{stamp}");
         }
     }
 }
