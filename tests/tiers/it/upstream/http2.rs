@@ -991,6 +991,7 @@ fn message_does_not_end_before_the_stream_does() {
         ("201", "4", "paid", "pai"),
         ("201", "0", "", ""),
         ("204", "", "", ""),
+        ("304", "", "", ""),
     ] {
         let upstream = FrameUpstream::start(move |peer, stream| {
             let headers = [("content-length", length)];

@@ -337,7 +337,9 @@ fn http_1_0_response_is_streamed_only_with_a_length_and_holds_no_upstream_connec
 
 #[test]
 fn trailers_of_an_unstored_stream_cannot_set_the_idempotency_status() {
-    let (upstream, latch) = paused(CHUNKED, |exchange| {
+    // On HTTP/1.1, only the trailers that the head declares are sent.
+    let head = "201 Created\r\nTrailer: X-Sum, Idempotency-Status\r\nTransfer-Encoding: chunked";
+    let (upstream, latch) = paused(head, |exchange| {
         exchange.chunk(&[b'x'; 4096]);
         exchange.last_chunk(&[("X-Sum", "9"), ("Idempotency-Status", "replayed")]);
     });
