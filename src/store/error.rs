@@ -343,4 +343,17 @@ mod tests {
         assert_eq!(error.failure(), StoreFailure::Indeterminate);
         assert_eq!(error.logged_cause().phrase, "the store is read-only");
     }
+
+    #[test]
+    fn error_after_a_record_was_found_never_says_that_nothing_happened() {
+        for error in [
+            StoreError::Unreachable("a test".into()),
+            StoreError::Frozen("a test".to_owned()),
+            StoreError::Busy(BusyReason::Overloaded),
+        ] {
+            let error = error.for_existing_record();
+
+            assert_eq!(error.failure(), StoreFailure::Indeterminate, "{error:?}");
+        }
+    }
 }

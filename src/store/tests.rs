@@ -17,15 +17,18 @@
 use std::{collections::VecDeque, time::Duration};
 
 use async_trait::async_trait;
+use futures_util::poll;
 use oncegate_core::idempotency::{
-    Claim, Disposition, Expect, HashKey, Keyring, StoreFailure, StoredBody, StoredResponse,
-    SwapResult, UnknownReason, Write, samples,
+    Claim, Disposition, Expect, HashKey, Keyring, State, StateKind, StoreFailure, StoredBody,
+    StoredResponse, SwapResult, UnknownReason, Write, record::codec::DecodeError, samples,
 };
 use parking_lot::Mutex;
+use test_support::upstream::incompressible_bytes;
 
 use super::{
-    backend::{Change, Row, RowPage, When, Written, memory::MemoryBackend},
+    backend::{Change, HEAD_LEN, Row, RowPage, When, Written, memory::MemoryBackend},
     checks::health::LowCapacity,
+    retry::swap_with_retry,
     *,
 };
 use crate::telemetry::metrics::Metrics;
@@ -64,6 +67,8 @@ pub(crate) struct Faults {
     /// The number of pings so far.
     pub(crate) pings: usize,
     pub(crate) settings_error: Option<fn() -> StoreError>,
+    /// The errors of the next writes, which come before `write_error`.
+    next_write_errors: VecDeque<StoreError>,
     pub(crate) write_error: Option<fn() -> StoreError>,
     pub(crate) read_error: Option<fn() -> StoreError>,
     /// The replies to the next reads, which then do not reach the records.
@@ -103,6 +108,9 @@ impl Backend for Stub {
         when: When<'_>,
         change: &Change<'_>,
     ) -> Result<Written, StoreError> {
+        if let Some(error) = self.faults.lock().next_write_errors.pop_front() {
+            return Err(error);
+        }
         if let Some(error) = self.faults.lock().write_error {
             return Err(error());
         }
@@ -128,7 +136,12 @@ impl Backend for Stub {
             return reply;
         }
 
-        self.memory.read(id, part).await
+        let row = self.memory.read(id, part).await;
+        if let Part::Full(_) = part {
+            // A test can change the record while this reply is on its way.
+            tokio::task::yield_now().await;
+        }
+        row
     }
 
     async fn scan(
@@ -172,6 +185,14 @@ impl Backend for Stub {
 
 fn unreachable() -> StoreError {
     StoreError::Unreachable("connection refused".into())
+}
+
+fn no_reply() -> StoreError {
+    StoreError::no_reply("a test")
+}
+
+fn busy() -> StoreError {
+    StoreError::Busy(BusyReason::Overloaded)
 }
 
 // These numbers stand for the record IDs and the claim tokens of the tests.
@@ -403,6 +424,61 @@ async fn store_is_not_unreachable_if_it_refused_the_claim_or_has_a_quarantined_s
     assert_eq!(failure_of_claim(&store).await, StoreFailure::Refused);
 }
 
+/// Claims [`KEY`] with retries, and returns whether an earlier attempt may still be applied.
+async fn has_delayed_write(store: &Store) -> Result<bool, StoreFailure> {
+    let claim = claim(KEY, TOKEN);
+    let (write, timeout) = (claim.acquire(), Duration::from_secs(1));
+
+    match swap_with_retry(store, &claim.id, Expect::Absent, &write, timeout).await {
+        Ok(retried) => Ok(retried.delayed_write),
+        Err(error) => Err(error.failure()),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn result_of_a_retry_says_whether_an_earlier_attempt_may_still_be_applied() {
+    for is_key_taken in [false, true] {
+        for (errors, expected) in [
+            (vec![busy()], false),
+            (vec![no_reply()], true),
+            (vec![no_reply(), busy()], true),
+            (vec![no_reply(), unreachable()], true),
+        ] {
+            let (store, faults) = stub();
+            if is_key_taken {
+                try_claim(&store, KEY, OTHER_TOKEN).await.unwrap();
+            }
+            let case = format!("{errors:?}, {is_key_taken}");
+            faults.lock().next_write_errors = errors.into();
+
+            assert_eq!(has_delayed_write(&store).await, Ok(expected), "{case}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_retries_allow_a_bypass_only_if_the_store_was_never_reached() {
+    type MakeError = fn() -> StoreError;
+    let corrupt = || StoreError::Corrupt(DecodeError::Corrupt("a test"));
+
+    // Each row has the error of the first attempt, and that of all later ones.
+    let cases: [(StoreError, MakeError, StoreFailure); 5] = [
+        (unreachable(), unreachable, StoreFailure::Unreachable),
+        (busy(), busy, StoreFailure::Refused),
+        (no_reply(), unreachable, StoreFailure::Indeterminate),
+        (no_reply(), busy, StoreFailure::Indeterminate),
+        (no_reply(), corrupt, StoreFailure::Unreadable),
+    ];
+    for (first, later, expected) in cases {
+        let (store, faults) = stub();
+        let case = format!("{first:?}, {:?}", later());
+        faults.lock().next_write_errors.push_back(first);
+        faults.lock().write_error = Some(later);
+
+        assert_eq!(has_delayed_write(&store).await, Err(expected), "{case}");
+    }
+}
+
 #[test]
 fn most_restrictive_reason_is_reported() {
     let suspensions = Suspensions::default();
@@ -458,6 +534,22 @@ async fn suspension_by_the_backend_does_not_apply_to_other_claims() {
 
     assert!(is_suspended(&swapped, SuspendReason::DataLoss));
     assert_eq!(store.suspensions.reason(), None);
+}
+
+/// Other instances learn of the loss from that check, and take new keys until then.
+#[tokio::test(start_paused = true)]
+async fn unsafe_claim_starts_a_health_check_at_once() {
+    let (store, faults) = stub_with_health_checks(Some(Health::default())).await;
+    faults.lock().write_error = Some(|| StoreError::UnsafeClaim(SuspendReason::DataLoss));
+    faults.lock().health = Some(Health {
+        data_losses: 1,
+        ..Health::default()
+    });
+
+    assert_eq!(failure_of_claim(&store).await, StoreFailure::UnsafeClaim);
+
+    tokio::time::sleep(Duration::from_millis(1)).await;
+    assert_eq!(store.data_loss_count(), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -598,6 +690,120 @@ async fn read_starts_over_a_limited_number_of_times() {
     faults.lock().next_reads.push_back(Err(unreachable()));
     let error = store.read(&id).await.unwrap_err();
     assert_eq!(error.failure(), StoreFailure::Indeterminate);
+}
+
+const UNKNOWN: StateKind = StateKind::Unknown(UnknownReason::ResponseLost);
+
+/// Claims `key`, and stores an outcome whose response is so large that it needs a second read.
+/// Returns the state of the record.
+async fn store_large_outcome(store: &Store, key: u8, token: u8, kind: StateKind) -> State {
+    let response = StoredResponse {
+        status: Some(http::StatusCode::OK),
+        headers: Vec::new(),
+        body: StoredBody::Full {
+            bytes: incompressible_bytes(2 * HEAD_LEN, u64::from(key * 10 + token)).into(),
+            trailers: Vec::new(),
+        },
+    };
+    let running = claim(key, token);
+    let write = running.finish(if kind == StateKind::Completed {
+        Disposition::Complete(response)
+    } else {
+        Disposition::Unknown {
+            reason: UnknownReason::ResponseLost,
+            response: Some(response),
+        }
+    });
+
+    try_claim(store, key, token).await.unwrap();
+    let holder = Expect::HeldBy(running.token);
+    let stored = store.swap(&running.id, holder, &write).await;
+    assert_eq!(stored.unwrap(), SwapResult::Applied);
+    write.record().unwrap().state.clone()
+}
+
+/// Deletes the record that [`TOKEN`] has written for [`KEY`], as an operator does.
+async fn release(store: &Store) {
+    let old = claim(KEY, TOKEN);
+    let any_state = Expect::AnyState(old.token);
+    let released = store.swap(&old.id, any_state, &Write::Delete).await;
+    assert_eq!(released.unwrap(), SwapResult::Applied);
+}
+
+#[tokio::test]
+async fn outcome_that_is_deleted_between_its_two_reads_does_not_free_its_key() {
+    for kind in [StateKind::Completed, UNKNOWN] {
+        let (store, faults) = stub();
+        store_large_outcome(&store, KEY, TOKEN, kind).await;
+        faults.lock().next_reads.push_back(Ok(None));
+
+        let retry = try_claim(&store, KEY, OTHER_TOKEN).await;
+
+        assert!(
+            matches!(retry, Err(StoreError::NotLoaded(LoadError::Disappeared))),
+            "{kind:?}: {retry:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn record_that_replaces_another_between_its_two_reads_is_not_taken_for_it() {
+    let (store, faults) = stub();
+    let id = claim(KEY, TOKEN).id;
+    store_large_outcome(&store, KEY, TOKEN, StateKind::Completed).await;
+    let old_head = store.backend().unwrap().read(&id, Part::Head).await;
+
+    release(&store).await;
+    store_large_outcome(&store, KEY, OTHER_TOKEN, StateKind::Completed).await;
+    faults.lock().next_reads.push_back(old_head);
+
+    assert!(matches!(
+        store.read(&id).await,
+        Err(StoreError::NotLoaded(LoadError::Disappeared))
+    ));
+}
+
+#[tokio::test]
+async fn concurrent_reader_never_gets_the_response_of_another_record() {
+    for (old_kind, key, token) in [
+        (StateKind::Completed, OTHER_KEY, TOKEN),
+        (StateKind::Completed, KEY, OTHER_TOKEN),
+        (UNKNOWN, KEY, TOKEN),
+    ] {
+        let (store, _) = stub();
+        let (old_id, new_id) = (claim(KEY, TOKEN).id, claim(key, token).id);
+        store_large_outcome(&store, KEY, TOKEN, old_kind).await;
+        let mut old_read = Box::pin(store.read(&old_id));
+        assert!(poll!(&mut old_read).is_pending());
+
+        release(&store).await;
+        let expected = store_large_outcome(&store, key, token, StateKind::Completed).await;
+        let mut new_read = Box::pin(store.read(&new_id));
+        assert!(poll!(&mut new_read).is_pending());
+        old_read.await.unwrap();
+
+        let found = new_read.await.unwrap().unwrap().record.state;
+        assert!(found == expected, "{old_kind:?}, {key}, {token}");
+    }
+}
+
+/// Such a deletion might not be copied to the new store, where the record would still exist.
+#[tokio::test]
+async fn moved_store_deletes_nothing() {
+    let (store, faults) = stub();
+    let completed = claim(KEY, TOKEN);
+    store_completed_record(&store).await;
+    store.suspensions.suspend(SuspendReason::Moved, "a test");
+
+    let purged = store.purge(&completed.id, completed.token).await;
+    assert!(is_suspended(&purged, SuspendReason::Moved), "{purged:?}");
+
+    faults.lock().next_reads.push_back(Ok(Some(corrupt_row())));
+    faults.lock().next_write = Some(Written::Changed);
+    let deleted = store
+        .swap(&completed.id, Expect::Unreadable, &Write::Delete)
+        .await;
+    assert!(is_suspended(&deleted, SuspendReason::Moved), "{deleted:?}");
 }
 
 #[tokio::test]

@@ -397,6 +397,50 @@ fn backlog_rejects_only_new_claims() {
     assert_eq!(count_rows(&open_database(&dir)), 1);
 }
 
+/// The suspension of a full store begins only with the next health check.
+#[tokio::test]
+async fn full_store_rejects_only_new_claims() {
+    let dir = tempdir().unwrap();
+    let mut database = open_database(&dir);
+    put(&mut database, [1], &record(State::Claimed));
+    let max_size = 1;
+    let writer = Writer::new(database, max_size);
+    let store = store_over(EmbeddedBackend::start(writer, TIMEOUT).unwrap());
+
+    let rejected = claim(&store, 2).await;
+
+    assert!(
+        matches!(rejected, Err(StoreError::Suspended(_))),
+        "{rejected:?}"
+    );
+    assert_applied(complete(&store, 1, b"paid").await);
+}
+
+#[tokio::test]
+async fn outcome_that_times_out_is_indeterminate_and_still_written() {
+    let dir = tempdir().unwrap();
+    let mut database = open_database(&dir);
+    put(&mut database, [1], &record(State::Claimed));
+    let backend = start_backend(database);
+    let (resume, resumed) = mpsc::channel();
+    let hold = Box::new(move |_: &mut Writer| resumed.recv().unwrap());
+    backend.enqueue(Command::Immediate(hold)).unwrap();
+    let store = store_over(backend);
+
+    tokio::time::pause();
+    let timed_out = complete(&store, 1, b"paid").await;
+    tokio::time::resume();
+    resume.send(()).unwrap();
+
+    assert!(
+        matches!(timed_out, Err(StoreError::Indeterminate(_))),
+        "{timed_out:?}"
+    );
+    drop(store);
+    let reopened = open_store(&dir, WALL);
+    assert_eq!(state(&reopened, 1).await, Some(paid().state));
+}
+
 #[tokio::test]
 async fn full_queue_is_busy_until_it_drains() {
     let dir = tempdir().unwrap();
