@@ -249,9 +249,44 @@ pub(crate) async fn with_deadline<T>(
 mod tests {
     use std::pin::pin;
 
-    use tokio::sync::oneshot;
+    use redis::{AsyncConnectionConfig, RedisConnectionInfo};
+    use tokio::{
+        io::{DuplexStream, duplex},
+        sync::oneshot,
+    };
 
     use super::*;
+
+    /// Returns a connection that needs no socket, so that it works on a paused clock, and the
+    /// server's end of it.
+    pub(super) async fn in_memory() -> (MultiplexedConnection, DuplexStream) {
+        let (client, server) = duplex(4096);
+        let info = RedisConnectionInfo::default().set_skip_set_lib_name();
+        let config = AsyncConnectionConfig::new().set_response_timeout(None);
+
+        let opening = MultiplexedConnection::new_with_config(&info, client, config);
+        let (connection, driver) = opening.await.unwrap();
+        tokio::spawn(driver);
+        (connection, server)
+    }
+
+    impl NodeConnections {
+        /// Returns connections that lead to no server.
+        pub(crate) async fn closed() -> Self {
+            let (connection, _) = in_memory().await;
+            Self {
+                id: 0,
+                endpoint: RedisEndpoint::Unix("unused".into()),
+                run_id: String::new(),
+                small: connection.clone(),
+                large: connection,
+                per_worker: Vec::new(),
+                replicas: None,
+                write_error: Mutex::default(),
+                warnings: Mutex::default(),
+            }
+        }
+    }
 
     #[tokio::test]
     async fn reply_ready_at_deadline_is_used() {

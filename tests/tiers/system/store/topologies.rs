@@ -3,10 +3,13 @@
 
 use oncegate::internal::store::Credentials;
 
-use super::{redis_key, test_credentials};
+use super::{open_redis, redis_key, test_credentials};
 use crate::{
     conformance::fixtures::*,
-    support::redis_topology::{RedisCluster, Replicated},
+    support::{
+        redis::key_beside,
+        redis_topology::{RedisCluster, Replicated},
+    },
 };
 
 const BASE_ACL: &str =
@@ -212,6 +215,93 @@ async fn wait_replicas_requires_wait_permission() {
         Err(other) => panic!("{other}"),
         Ok(_) => panic!("the store opened unexpectedly"),
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn claims_and_outcomes_are_indeterminate_if_their_wait_is_forbidden() {
+    let redis = Replicated::start(1);
+    let without_wait = open_redis(&redis.primary).await;
+    let address = RedisAddress {
+        credentials: test_credentials(),
+        ..address_of(&redis.primary)
+    };
+    let settings = wait_for_replica_settings(Location::Redis(address), STORE_TIMEOUT);
+
+    let (holder, if_unknown) = (Expect::HeldBy(token(1)), Expect::OutcomeUnknown(token(1)));
+    for number in 1..=4 {
+        acquire(&without_wait, &claim(number, 1)).await;
+    }
+    for unknown in [claim(3, 1), claim(4, 1)] {
+        let outcome = mark_unknown(&unknown);
+        expect_applied(without_wait.swap(&unknown.id, holder, &outcome).await);
+    }
+
+    for (number, expect, write) in [
+        (0, Expect::Absent, claim(0, 1).acquire()),
+        (1, holder, complete(&claim(1, 1), "paid")),
+        (2, holder, mark_unknown(&claim(2, 1))),
+        (3, if_unknown, complete(&claim(3, 1), "paid")),
+        (4, if_unknown, claim(4, 2).acquire()),
+    ] {
+        // Each write needs its own store, because one refuses claims after a failed wait.
+        set_user(&redis.primary, &format!("{BASE_ACL} +wait"));
+        let store = store::open(&settings).await.unwrap();
+        poll_until(async || store.ping().await.ok()).await;
+        set_user(&redis.primary, BASE_ACL);
+
+        let swapped = store.swap(&record_id(number), expect, &write).await;
+
+        assert!(
+            matches!(swapped, Err(StoreError::Indeterminate(_))),
+            "{number}: {swapped:?}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn known_key_is_not_unreachable_if_only_its_index_is_on_a_dead_node() {
+    let mut cluster = RedisCluster::start_with_spare(1, 1);
+    let store = open(cluster_location(&cluster, Credentials::default()))
+        .await
+        .unwrap();
+    let (first, retry) = (claim(1, 1), claim(1, 2));
+    execute(&store, &first).await;
+
+    let index = key_beside("test", &first.id.to_string(), "unresolved");
+    cluster.begin_slot_migration(cluster.slot(&index), 1);
+    cluster.migrate_keys(0, 1, &[&index]);
+    cluster.nodes[1].kill();
+
+    let claimed = store
+        .swap(&retry.id, Expect::Absent, &retry.acquire())
+        .await;
+    assert!(
+        matches!(claimed, Err(StoreError::Indeterminate(_))),
+        "{claimed:?}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nodes_that_redirect_to_each_other_are_not_unreachable() {
+    let cluster = RedisCluster::start_with_spare(1, 1);
+    let settings = Settings {
+        timeout: Duration::from_secs(1),
+        ..settings(cluster_location(&cluster, Credentials::default()))
+    };
+    let store = store::open(&settings).await.unwrap();
+
+    // The second node is not told that it imports the slot.
+    let mine = claim(1, 1);
+    let slot = cluster.slot(&redis_key(&mine)).to_string();
+    let migrate = ["CLUSTER", "SETSLOT", &slot, "MIGRATING", &cluster.id(1)];
+    assert_eq!(cluster.nodes[0].command(&migrate), "+OK\r\n");
+
+    // On a busy machine, a read can also fail in other ways.
+    poll_until(async || match store.read(&mine.id).await {
+        Err(StoreError::Refused(refusal)) => refusal.message.contains("MOVED").then_some(()),
+        Ok(_) | Err(_) => None,
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

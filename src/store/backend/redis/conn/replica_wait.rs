@@ -410,3 +410,123 @@ impl Watermark {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use tokio::{
+        io::{AsyncReadExt, AsyncWriteExt},
+        task::JoinHandle,
+        time::sleep,
+    };
+
+    use super::*;
+    use crate::store::{backend::redis::conn::tests::in_memory, tests::settings};
+
+    const LATENCY: Duration = Duration::from_secs(1);
+
+    const OK: &str = "+OK\r\n";
+    const SAME_PRIMARY: &str = "role:master\r\nmaster_replid:first";
+
+    /// Returns the replies to the write of the watermark, `WAIT` and `INFO`.
+    fn replies(write: &str, replicas: u32, info: &str) -> String {
+        format!("{write}:{replicas}\r\n${}\r\n{info}\r\n", info.len())
+    }
+
+    /// Starts a waiter that requires two replicas. Its server answers the test of a watermark's
+    /// name with `name_reply`, and each wait with the next of `wait_replies`, if there is one.
+    async fn start(
+        name_reply: &'static str,
+        wait_replies: Vec<String>,
+    ) -> (ReplicaWaitQueue, JoinHandle<()>) {
+        let (connection, mut server) = in_memory().await;
+        tokio::spawn(async move {
+            let mut wait_replies = wait_replies.into_iter();
+            let mut buffer = [0; 4096];
+            while let Ok(length @ 1..) = server.read(&mut buffer).await {
+                let request = str::from_utf8(&buffer[..length]).unwrap();
+                let reply = match request.split_once("WAIT") {
+                    // Without a write on its own connection, `WAIT` does not cover the latest ones.
+                    Some((before, _)) if !before.contains("watermark") => break,
+                    Some(_) => wait_replies.next().unwrap_or_default(),
+                    None => name_reply.to_owned(),
+                };
+
+                sleep(LATENCY).await;
+                let _ = server.write_all(reply.as_bytes()).await;
+            }
+        });
+
+        let options = ConnectOptions {
+            wait_replicas: 2,
+            ..ConnectOptions::for_redis(&settings())
+        };
+        let (queue, task) = waiter(connection, &options, "first".to_owned());
+        (queue, tokio::spawn(task))
+    }
+
+    async fn is_confirmed(queue: &ReplicaWaitQueue) -> bool {
+        match queue.confirm().await {
+            Ok(()) => true,
+            Err(StoreError::Indeterminate(_)) => false,
+            Err(error) => panic!("{error:?}"),
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn write_is_confirmed_only_if_enough_replicas_have_the_watermark() {
+        let no_reply = String::new();
+        for (name_reply, wait_reply, expected) in [
+            (OK, replies(OK, 2, SAME_PRIMARY), true),
+            (OK, replies(OK, 1, SAME_PRIMARY), false),
+            (OK, replies("-MISCONF disk\r\n", 2, SAME_PRIMARY), false),
+            (OK, no_reply, false),
+            ("-MOVED 1 a:1\r\n", replies(OK, 2, SAME_PRIMARY), false),
+        ] {
+            let case = format!("{name_reply:?}, {wait_reply:?}");
+            let (queue, _) = start(name_reply, vec![wait_reply]).await;
+
+            assert_eq!(is_confirmed(&queue).await, expected, "{case}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn server_that_has_changed_its_role_confirms_nothing_and_is_connected_again() {
+        for info in [
+            "role:slave\r\nmaster_replid:first",
+            "role:master\r\nmaster_replid:second",
+        ] {
+            let (queue, task) = start(OK, vec![replies(OK, 2, info)]).await;
+
+            assert!(!is_confirmed(&queue).await, "{info}");
+            assert!(task.is_finished(), "{info}");
+        }
+    }
+
+    /// Claims are refused for as long as the waits fail.
+    #[tokio::test(start_paused = true)]
+    async fn server_that_stops_replying_is_connected_again() {
+        let (queue, task) = start(OK, Vec::new()).await;
+
+        for _ in 0..MAX_MISSED_HEARTBEATS {
+            assert!(!is_confirmed(&queue).await);
+        }
+
+        assert!(task.is_finished());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn wait_does_not_confirm_a_write_that_followed_its_watermark() {
+        let replica_counts = [2, 0];
+        let wait_replies = replica_counts.map(|count| replies(OK, count, SAME_PRIMARY));
+        let (queue, _) = start(OK, wait_replies.into()).await;
+
+        // The test of the name takes one round trip, and the first wait takes the next.
+        let during_first_wait = async {
+            sleep(LATENCY * 3 / 2).await;
+            is_confirmed(&queue).await
+        };
+        let confirmed = tokio::join!(is_confirmed(&queue), during_first_wait);
+
+        assert_eq!(confirmed, (true, false));
+    }
+}

@@ -391,4 +391,16 @@ mod tests {
             other => panic!("{other:?}"),
         }
     }
+
+    #[test]
+    fn sentinel_that_replies_after_a_dropped_connection_is_not_unreachable() {
+        let near_maxclients = Err((ErrorKind::Client, "it has closed a connection").into());
+
+        let selected = selected_port(vec![dead(), near_maxclients]);
+
+        assert!(
+            matches!(selected, Err(NodeError::NotReady(_))),
+            "{selected:?}"
+        );
+    }
 }

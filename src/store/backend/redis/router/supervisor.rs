@@ -622,3 +622,27 @@ fn hint_for(error: &RedisError, options: &ConnectOptions) -> &'static str {
         ""
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn claim_is_not_sent_until_a_recheck_has_passed_after_the_latest_refusal() {
+        let mut state = ConnectionState::Up(Arc::new(NodeConnections::closed().await));
+        let refusal = Refusal::from("a permission is missing");
+        let takes_claims = |state: &ConnectionState| state.clone().into_connections_if_up().is_ok();
+
+        state.add_refusal(&refusal);
+        assert!(!takes_claims(&state));
+
+        // This recheck may have tested the permission before Redis refused another command.
+        let refusals_before = state.refusal_count();
+        state.add_refusal(&refusal);
+        state.end_recheck(refusals_before);
+        assert!(!takes_claims(&state));
+
+        state.end_recheck(state.refusal_count());
+        assert!(takes_claims(&state));
+    }
+}
