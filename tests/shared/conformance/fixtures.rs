@@ -97,17 +97,17 @@ impl TestStore {
 
     pub(crate) async fn postgres() -> Self {
         let server = PostgresServer::start();
-        Self::one_instance(settings(postgres_location(&server)), server).await
+        Self::one_instance(settings(postgres_location(&server.url())), server).await
     }
 
     pub(crate) async fn postgres_shared() -> Self {
         let server = PostgresServer::start();
-        Self::two_instances(settings(postgres_location(&server)), server).await
+        Self::two_instances(settings(postgres_location(&server.url())), server).await
     }
 
     pub(crate) async fn postgres_encrypted() -> Self {
         let server = PostgresServer::start();
-        Self::two_instances(encrypted_settings(postgres_location(&server)), server).await
+        Self::two_instances(encrypted_settings(postgres_location(&server.url())), server).await
     }
 
     pub(crate) async fn redis() -> Self {
@@ -250,11 +250,8 @@ pub(crate) fn address_of(server: &RedisServer) -> RedisAddress {
     }
 }
 
-fn postgres_location(server: &PostgresServer) -> Location {
-    let text = format!(
-        "[upstream]\nurl = \"http://127.0.0.1:9\"\n[store]\nurl = {:?}\n",
-        server.url()
-    );
+pub(crate) fn postgres_location(url: &str) -> Location {
+    let text = format!("[upstream]\nurl = \"http://127.0.0.1:9\"\n[store]\nurl = {url:?}\n");
     oncegate::internal::config::parse(&text, "test.toml", ".".as_ref(), &|_| None)
         .unwrap()
         .settings

@@ -173,3 +173,23 @@ pub(super) fn describe_error(error: &Error) -> String {
         None => with_sources(error),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn server_that_has_replied_is_not_unreachable() {
+        for cause in [
+            Cause::Rejected,
+            Cause::TooManyConnections,
+            Cause::Busy,
+            Cause::ReadOnly,
+            Cause::Unusable,
+        ] {
+            let error = ConnectError::new(cause, String::new()).to_store_error();
+
+            assert!(matches!(error, StoreError::Refused(_)), "{cause:?}");
+        }
+    }
+}
