@@ -76,3 +76,64 @@ fn process_records(session: &mut ClientConnection, mut received: &[u8]) -> Resul
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use test_support::{
+        client::HOST,
+        tls::{TestCa, TlsClient},
+    };
+    use tokio::{io::AsyncWriteExt, net::TcpListener, task::yield_now};
+    use tokio_rustls::{TlsAcceptor, TlsConnector, server};
+
+    use super::*;
+    use crate::upstream::tests::with_timeout;
+
+    async fn idle_tls_connection() -> (TlsStream<TcpStream>, server::TlsStream<TcpStream>) {
+        let ca = TestCa::new();
+        ca.issue("api", HOST);
+        let acceptor = TlsAcceptor::from(ca.server_config("api", &[], false));
+        let (config, name) = TlsClient::trusting(&ca).into_parts();
+
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let client = TcpStream::connect(address).await.unwrap();
+        let (server, _) = listener.accept().await.unwrap();
+
+        let connecting = TlsConnector::from(config).connect(name, client);
+        let (mut client, server) = tokio::try_join!(connecting, acceptor.accept(server)).unwrap();
+        assert!(client.is_open_and_idle());
+        (client, server)
+    }
+
+    async fn wait_until_unusable(mut socket: impl Socket) {
+        with_timeout(async {
+            while socket.is_open_and_idle() {
+                yield_now().await;
+            }
+        })
+        .await;
+    }
+
+    /// The data would be taken for the response to the next request.
+    #[tokio::test]
+    async fn tls_connection_with_unread_data_is_not_idle() {
+        let (client, mut server) = idle_tls_connection().await;
+
+        server.write_all(b"HTTP/1.1 200 OK").await.unwrap();
+        server.flush().await.unwrap();
+
+        wait_until_unusable(client).await;
+    }
+
+    #[tokio::test]
+    async fn tls_connection_is_closed_as_soon_as_the_server_announces_that() {
+        let (client, mut server) = idle_tls_connection().await;
+
+        let (_, session) = server.get_mut();
+        session.send_close_notify();
+        server.flush().await.unwrap();
+
+        wait_until_unusable(client).await;
+    }
+}

@@ -333,10 +333,13 @@ impl Drop for Queued<'_> {
 mod tests {
     use futures_util::FutureExt;
     use http::{StatusCode, uri::PathAndQuery};
-    use tokio::{task::JoinHandle, time::sleep};
+    use tokio::{net::UnixListener, task::JoinHandle, time::sleep};
 
     use super::*;
-    use crate::upstream::{Target, tests::settings};
+    use crate::upstream::{
+        ConnectError, ConnectionPurpose, Destination, Freshness, LastAddress, Target, Upstream,
+        tests::settings,
+    };
 
     const SECOND: Duration = Duration::from_secs(1);
 
@@ -596,5 +599,32 @@ mod tests {
 
         assert!(api.availability.admits_waiter(api.started + SECOND * 7));
         assert!(!api.availability.admits_waiter(api.started + SECOND * 8));
+    }
+
+    #[tokio::test]
+    async fn address_that_goes_down_while_a_request_connects_is_not_used() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("api.sock");
+        let _listener = UnixListener::bind(&path).unwrap();
+        let upstream = Upstream::new(Settings {
+            targets: vec![Target::Unix(path)],
+            ..checking(Some("/"))
+        });
+        let endpoints = upstream.balancer.resolver.all();
+        let availability = upstream.availability().unwrap();
+        availability.set_addresses(&endpoints, upstream.settings());
+        availability.record_check(&endpoints[0], status(200), Duration::ZERO);
+
+        let last_address = LastAddress::default();
+        let mut connecting = Box::pin(upstream.checkout_at(
+            &Destination::Up,
+            Freshness::New,
+            ConnectionPurpose::Protected,
+            &last_address,
+        ));
+        assert!((&mut connecting).now_or_never().is_none());
+        availability.record_check(&endpoints[0], status(503), Duration::ZERO);
+
+        assert!(matches!(connecting.await, Err(ConnectError::Down)));
     }
 }

@@ -425,6 +425,32 @@ mod tests {
         assert!(pool.take(last_chance).is_some());
     }
 
+    #[tokio::test]
+    async fn evidence_covers_no_longer_lifetime_than_was_watched() {
+        let pool = pool(LOOPBACK);
+        let now = Instant::now();
+        let proven_lifetime = IDLE_REUSE / 10;
+        pool.state.lock().proven_lifetime = Some(proven_lifetime);
+
+        let _server = put(&pool, now).await;
+
+        assert!(pool.take(now + proven_lifetime).is_none());
+        assert!(pool.take(now).is_some());
+    }
+
+    #[tokio::test]
+    async fn watch_that_ends_just_after_an_early_close_gives_no_evidence() {
+        let pool = pool(LOOPBACK);
+        let now = Instant::now();
+        let _watched = put(&pool, now).await;
+
+        pool.record_early_close();
+        pool.record_stayed_open(IDLE_REUSE);
+
+        let _server = put(&pool, now).await;
+        assert!(pool.take(now).is_none());
+    }
+
     #[tokio::test(start_paused = true)]
     async fn close_of_the_watched_connection_postpones_the_next_attempt() {
         let pool = pool(LOOPBACK);

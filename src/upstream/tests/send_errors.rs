@@ -531,6 +531,7 @@ async fn response_that_arrives_while_first_write_is_blocked_is_rejected() {
         &unused_pool,
         ConnectionPurpose::Unprotected,
     ));
+    let progress = WriteProgress(Arc::clone(checkout.tracker()));
     let mut sending = Box::pin(checkout.send(Box::new(post("/pay", "body"))));
     assert!(
         (&mut sending).now_or_never().is_none(),
@@ -548,6 +549,11 @@ async fn response_that_arrives_while_first_write_is_blocked_is_rejected() {
     assert_eq!(
         error.to_string(),
         "request never written: the upstream responded before the request was sent"
+    );
+    assert_eq!(
+        progress.is_unwritten().now_or_never(),
+        Some(true),
+        "the socket must be closed before the request is reported as unsent"
     );
     peer.wait_closed().await;
     assert_eq!(
