@@ -567,6 +567,19 @@ fn trial_that_gets_a_client_error_leaves_the_address_down() {
     assert_eq!(api.payments(), ["trial"]);
 }
 
+/// Otherwise all waiting requests would be sent, and get unknown outcomes too.
+#[test]
+fn trial_whose_response_is_lost_leaves_the_address_down() {
+    let api = Api::start(500, lose_response);
+    let proxy = api.builder().set("upstream", "try_duration = '0s'").start();
+    proxy.wait_event(DOWN);
+
+    let response = proxy.send(&Req::pay("trial"));
+    response.assert_problem(502, "outcome-unknown", "unknown");
+    assert!(is_down(&proxy));
+    assert_eq!(api.payments(), ["trial"]);
+}
+
 #[test]
 fn trial_is_neither_a_takeover_nor_used_up_by_a_denied_lookup() {
     let api = Api::start(200, |exchange| {
