@@ -1,9 +1,12 @@
 //! `scope = ["forward-auth"]`: the upstream reports who the caller is.
 
+use std::{thread, time::Duration};
+
 use super::{api_with_users, assert_compared, forward_auth_proxy, show_record};
 use crate::support::{
     client::Req,
     doctor::{check_status, doctor},
+    probe::{by_method, pay},
     proxy::run_cli,
     upstream::{Script, Upstream},
 };
@@ -111,6 +114,77 @@ fn cache_is_used_only_for_an_identical_lookup() {
 }
 
 #[test]
+fn colleagues_are_not_identified_by_the_cached_lookup_of_another_route() {
+    for lookup_of_organization in ["identity = 'json:/org'", "request = 'GET /org'"] {
+        let upstream = Upstream::start(Script::on_request(|exchange| {
+            let user = exchange.request.header("authorization").unwrap();
+            let body = match exchange.request.target.as_str() {
+                "/me" => format!(r#"{{"id": "{user}", "org": "acme"}}"#),
+                "/org" => r#"{"id": "acme"}"#.to_owned(),
+                _ => return exchange.pay(),
+            };
+            exchange.respond(200, &[], body.as_bytes());
+        }));
+        let proxy = forward_auth_proxy(&upstream, &format!("{JSON_ID}, cache_ttl = '5m'"))
+            .route(&format!(
+                "name = 'invite'\npath = '/invite'\nforward_auth.{lookup_of_organization}"
+            ))
+            .start();
+
+        for user in ["alice", "bob"] {
+            let invitation = Req::post("/invite").key(user).auth(user);
+            proxy.send(&invitation).assert_executed(201);
+            proxy.send(&Req::pay("k1").auth(user)).assert_executed(201);
+        }
+        assert_eq!(upstream.executions("k1"), 2);
+    }
+}
+
+#[test]
+fn cached_id_from_one_tenant_is_not_used_in_another() {
+    let post = Req::post;
+    let forwarded = || post("/pay").header("X-Forwarded-Host", "shop.test");
+    let with_header = |name| post("/pay").header(name, "7");
+
+    for (in_one, in_other) in [
+        (post("/pay?tenant=a"), post("/pay?tenant=b")),
+        (forwarded().host("a.test"), forwarded().host("b.test")),
+        (with_header("X-Org"), with_header("X-Tenant")),
+    ] {
+        let upstream = Upstream::payments();
+        let proxy = forward_auth_proxy(&upstream, &format!("{JSON_ID}, cache_ttl = '5m'"))
+            .defaults("scope = ['forward-auth', 'query:tenant']")
+            .set("server", "trusted_proxies = ['127.0.0.0/8']")
+            .start();
+
+        // In the other tenant, Bob has the ID that Alice has in the first.
+        for (request, user, id) in [
+            (in_one.key("k0"), "alice", 1),
+            (in_other.clone().key("k1"), "bob", 1),
+            (in_other.key("k1"), "alice", 2),
+        ] {
+            upstream.set_script(by_method(pay, move |exchange| {
+                exchange.respond(200, &[], format!(r#"{{"id":{id}}}"#).as_bytes());
+            }));
+            proxy.send(&request.auth(user)).assert_executed(201);
+        }
+        assert_eq!(upstream.executions("k1"), 2);
+    }
+}
+
+#[test]
+fn guests_do_not_become_one_caller_through_the_cache() {
+    let upstream = Upstream::start(api_with_user(JSON, br#"{"id":"guest"}"#));
+    let proxy = forward_auth_proxy(&upstream, &format!("{JSON_ID}, cache_ttl = '5m'")).start();
+
+    for _ in 0..2 {
+        let response = proxy.send(&Req::post("/pay").key("k1"));
+        response.assert_problem(400, "caller-unknown", "not-executed");
+    }
+    assert_eq!(upstream.executions_total(), 0);
+}
+
+#[test]
 fn session_that_switches_its_account_is_a_new_caller_at_once() {
     let upstream = Upstream::payments();
     let proxy = forward_auth_proxy(&upstream, JSON_ID).start();
@@ -136,6 +210,24 @@ fn revoked_credential_is_refused_once_the_cache_expires() {
     proxy.send(&request).assert_executed(201);
     upstream.set_script(respond(403, "revoked"));
     proxy.wait_until("the cache to expire", || proxy.send(&request).status == 403);
+}
+
+#[test]
+fn answer_that_took_longer_than_cache_ttl_is_not_reused() {
+    const TTL: Duration = Duration::from_millis(300);
+
+    let upstream = Upstream::start(by_method(pay, |exchange| {
+        thread::sleep(TTL);
+        exchange.respond(200, &[], br#"{"id":1}"#);
+    }));
+    let proxy = forward_auth_proxy(&upstream, &format!("{JSON_ID}, cache_ttl = '{TTL:?}'")).start();
+    proxy.send(&Req::pay("k1")).assert_executed(201);
+
+    upstream.set_script(respond(403, "revoked"));
+    let retry = proxy.send(&Req::pay("k1"));
+
+    retry.assert_marked(403, "not-executed");
+    assert_eq!(upstream.executions_total(), 1);
 }
 
 #[test]
@@ -174,6 +266,7 @@ fn refusals_and_failures_do_not_claim_the_key() {
         "[]",
         r#"{"renamed":1}"#,
         r#"{"id":""}"#,
+        r#"{"id":" "}"#,
         r#"{"id":false}"#,
         r#"{"id":1,"id":2}"#,
     ];
@@ -199,6 +292,31 @@ fn refusals_and_failures_do_not_claim_the_key() {
     upstream.set_script(api_with_users());
     proxy.send(&request).assert_executed(201);
     assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
+fn header_of_a_failed_lookup_identifies_nobody() {
+    let upstream = Upstream::payments();
+    let proxy = forward_auth_proxy(&upstream, "identity = 'header:X-User'").start();
+
+    for (lookup_status, status, problem) in [
+        (301, 503, "identity-unavailable"),
+        (302, 401, "caller-unknown"),
+        (404, 503, "identity-unavailable"),
+        (500, 503, "identity-unavailable"),
+    ] {
+        upstream.set_script(Script::on_request(move |exchange| {
+            match exchange.request.target.as_str() {
+                "/me" => exchange.respond(lookup_status, &[("X-User", "guest")], b""),
+                _ => exchange.pay(),
+            }
+        }));
+
+        let response = proxy.send(&Req::pay("k1"));
+
+        response.assert_problem(status, problem, "not-executed");
+    }
+    assert_eq!(upstream.executions_total(), 0);
 }
 
 #[test]
