@@ -106,6 +106,13 @@ fn wait_until_settled(apis: &[Api], proxy: &Proxy, retry: &Req) {
     });
 }
 
+/// Returns a payment whose key has no quotes, so that its probe ends after the first 404.
+fn unquoted_payment(key: &str) -> Req {
+    payment(key)
+        .without("idempotency-key")
+        .header("Idempotency-Key", key)
+}
+
 /// Starts an upstream that is reached through the symbolic `link`. Removing that refuses new
 /// connections, and leaves the open ones alone.
 fn upstream_behind(link: &Path) -> Upstream {
@@ -488,6 +495,21 @@ fn trial_whose_lookup_agrees_with_the_check_is_answered_like_any_request_in_an_o
 }
 
 #[test]
+fn stalled_upload_does_not_keep_the_trial_from_another_request() {
+    let api = Api::start(500, identify_or_pay);
+    let builder = api.builder().set("upstream", "try_duration = '0s'");
+    let proxy = with_forward_auth(builder).start();
+    proxy.wait_event(DOWN);
+
+    let upload = Req::pay("stalled").header("Expect", "100-continue");
+    let mut stalled = proxy.send_raw(upload.head_bytes());
+    stalled.read_until(b"100 Continue");
+
+    proxy.send(&Req::pay("trial")).assert_executed(201);
+    assert_eq!(api.payments(), ["trial"]);
+}
+
+#[test]
 fn address_that_drops_packets_is_down_and_prevents_no_trial() {
     let (api, black_hole) = (Api::start(500, pay), BlackHole::open());
     let urls = [api.upstream.url(), black_hole.url()];
@@ -816,6 +838,7 @@ fn probe_that_got_404_just_before_the_wait_is_repeated() {
         (payment("k1"), true),
         (cancel(payment("k1")), false),
         (cancel(payment("k1")), true),
+        (cancel(unquoted_payment("k1")), true),
     ] {
         let api = Api::start(200, lose_response);
         let proxy = with_probe(with_verified_callers(api.builder()), "1s").start();
@@ -935,6 +958,47 @@ fn probe_is_repeated_if_its_address_accepts_nothing_more() {
 }
 
 #[test]
+fn address_that_is_down_gets_no_probe_although_the_other_refuses_it() {
+    let directory = tempfile::tempdir().unwrap();
+    let links = ["working", "empty", "moved"].map(|name| directory.path().join(name));
+    let [link, empty_link, moved] = &links;
+
+    // The first check of the working address never ends, so no other can mark it down.
+    let latch = Latch::new();
+    let working = Api::on(upstream_behind(link), 200, hang_checks(&latch));
+    let _empty = Api::on(upstream_behind(empty_link), 200, |exchange| match exchange
+        .request
+        .target
+        .as_str()
+    {
+        "/hang" => exchange.respond(503, &[], b""),
+        _ => not_found(exchange),
+    });
+    let urls = [link, empty_link].map(|link| format!("unix:{}", link.display()));
+    let proxy = with_probe(with_verified_callers(working.builder()), "1s")
+        .set("upstream", &format!("url = {urls:?}"))
+        .set("upstream", "health_uri = '/hang'")
+        .set("upstream", "try_duration = '0s'")
+        .start();
+    latch.wait_for_waiters(1);
+    proxy.wait_event(DOWN);
+    proxy.wait_until("the slow check", || !is_down(&proxy));
+
+    working.set_handler(lose_response);
+    proxy
+        .send(&payment("k1"))
+        .assert_problem(502, "outcome-unknown", "unknown");
+    wait_until_settled(std::slice::from_ref(&working), &proxy, &payment("k1"));
+
+    fs::rename(link, moved).unwrap();
+    proxy
+        .send(&cancel(unquoted_payment("k1")))
+        .assert_problem(409, "outcome-unknown", "unknown");
+    assert_eq!(working.payments(), ["k1"]);
+    latch.open();
+}
+
+#[test]
 fn verdict_does_not_outlast_an_outage_before_the_retry_is_sent() {
     let api = Api::start(200, lose_response);
     let builder = api
@@ -997,4 +1061,21 @@ fn lookups_wait_too() {
         expect_executed(&mut new);
         assert_eq!(api.payments(), ["k1", "k2"]);
     }
+}
+
+/// During a wait, the record could expire, and the repeated request would then execute again.
+#[test]
+fn request_hash_does_not_wait_for_its_lookup() {
+    let api = Api::start(200, identify_or_pay);
+    let proxy = with_forward_auth(api.builder())
+        .route("name = 'pay'\npath = '/pay'\nkey.sources = ['request-hash']")
+        .start();
+    api.set_health(200, &proxy);
+
+    let order = Req::post("/pay").auth("alice");
+    proxy.send(&order).assert_executed(201);
+
+    api.upstream.stop();
+    expect_unreachable(&proxy.send(&order));
+    assert_eq!(api.upstream.executions_total(), 1);
 }
