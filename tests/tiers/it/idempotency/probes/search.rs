@@ -130,6 +130,25 @@ fn fetched_response_is_replayed_and_a_failed_fetch_holds_the_record() {
 }
 
 #[test]
+fn stored_location_has_no_query_with_a_field_of_the_request() {
+    let upstream = Upstream::start(by_method(lose_response, |exchange| list(exchange, FOUND)));
+    let fetch = "probe.fetch = '/payments/{result:/id}?password={json:/password}'";
+    let lines = format!("{SEARCH}{fetch}\nprobe.status = 201");
+    let proxy = builder(&upstream, "0s", &lines).start();
+    let request = order("k1", r#"{"order_id": "A-1", "password": "s3cret"}"#);
+
+    proxy
+        .send(&request)
+        .assert_problem(502, "outcome-unknown", "unknown");
+    let replay = proxy.send(&request);
+
+    replay.assert_replayed(201);
+    assert_eq!(replay.header("Location"), Some("/payments/pay%201"));
+    assert!(upstream.last_request().target.ends_with("?password=s3cret"));
+    assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
 fn result_with_a_slash_is_not_fetched() {
     let upstream = Upstream::start(by_method(lose_response, |exchange| {
         list(exchange, &FOUND.replace("pay 1", "../a"))

@@ -1,15 +1,19 @@
 //! `unknown = "probe"`: when the proxy queries the upstream about an unknown outcome, and what the
 //! query contains.
 
-use std::time::Duration;
+use std::{fs, time::Duration};
 
 use crate::support::{
+    cancel::{cancel, payment, with_verified_callers},
     client::{Req, in_background, parallel},
-    http1::DEADLINE,
-    probe::{ConcurrencyGauge, by_method, lose_response, probe_count, with_probe},
-    proxy::Proxy,
+    http1::{DEADLINE, find},
+    probe::{
+        ConcurrencyGauge, by_method, lose_request, lose_response, not_found, probe_count,
+        with_probe,
+    },
+    proxy::{Proxy, stop},
     sync::Latch,
-    upstream::{Upstream, pairs},
+    upstream::{Script, Upstream, pairs},
 };
 
 #[test]
@@ -75,27 +79,65 @@ fn quoted_key_is_looked_up_with_and_without_its_quotes() {
 }
 
 #[test]
-fn probe_carries_the_csrf_token_of_the_retry() {
+fn failed_query_for_the_quoted_key_holds_the_record() {
     let upstream = Upstream::start(by_method(lose_response, |exchange| {
-        exchange.respond(
-            if exchange.request.header("x-wp-nonce") == Some("new") {
-                200
-            } else {
-                404
-            },
-            &[],
-            b"{}",
-        );
+        match exchange.request.target.as_str() {
+            "/payments/k1" => not_found(exchange),
+            _ => exchange.respond(500, &[], b""),
+        }
     }));
     let proxy = with_probe(Proxy::builder(&upstream), "0s").start();
 
     proxy
-        .send(&Req::pay("k1").header("X-WP-Nonce", "old"))
+        .send(&Req::pay("k1"))
         .assert_problem(502, "outcome-unknown", "unknown");
     proxy
-        .send(&Req::pay("k1").header("X-WP-Nonce", "new"))
-        .assert_replayed(200);
-    assert_eq!(upstream.executions_total(), 1);
+        .send(&Req::pay("k1"))
+        .assert_problem(409, "outcome-unknown", "unknown");
+    assert_eq!((probe_count(&upstream), upstream.executions("k1")), (2, 1));
+}
+
+#[test]
+fn quoted_value_of_another_key_source_is_not_looked_up() {
+    let upstream = Upstream::start(by_method(lose_request, |exchange| {
+        match exchange.request.target.as_str() {
+            "/payments/%22other%22" => exchange.respond(200, &[], b"another payment"),
+            _ => not_found(exchange),
+        }
+    }));
+    let proxy = with_probe(Proxy::builder(&upstream), "1h")
+        .defaults("key.sources = ['header:X-Payment', 'header:Idempotency-Key']")
+        .start();
+    let request = Req::pay("other").header("X-Payment", "k1");
+
+    proxy
+        .send(&request)
+        .assert_problem(502, "outcome-unknown", "unknown");
+    proxy
+        .send(&request)
+        .assert_problem(409, "outcome-unknown", "unknown");
+    assert_eq!(upstream.executions_total(), 0);
+}
+
+#[test]
+fn probe_carries_the_csrf_token_of_the_retry() {
+    for name in ["X-WP-Nonce", "X-CSRF-Token"] {
+        let upstream = Upstream::start(by_method(lose_response, move |exchange| {
+            match exchange.request.header(name) {
+                Some("new") => exchange.respond(200, &[], b"{}"),
+                _ => not_found(exchange),
+            }
+        }));
+        let proxy = with_probe(Proxy::builder(&upstream), "0s").start();
+
+        proxy
+            .send(&Req::pay("k1").header(name, "old"))
+            .assert_problem(502, "outcome-unknown", "unknown");
+        proxy
+            .send(&Req::pay("k1").header(name, "new"))
+            .assert_replayed(200);
+        assert_eq!(upstream.executions_total(), 1);
+    }
 }
 
 #[test]
@@ -354,6 +396,77 @@ fn mismatch_or_changed_caller_does_not_probe() {
         .send(&request.auth(&token("BBBB")))
         .assert_problem(409, "caller-changed", "mismatch");
     assert_eq!((probe_count(&upstream), upstream.executions("k1")), (1, 1));
+}
+
+#[test]
+fn cookie_in_the_response_to_a_probe_is_not_stored() {
+    let upstream = Upstream::start(by_method(lose_response, |exchange| {
+        exchange.chunked(200, &[("Set-Cookie", "sid=secret-header")]);
+        exchange.chunk(b"the payment");
+        exchange.last_chunk(&[("Set-Cookie", "sid=secret-trailer")]);
+    }));
+    let builder = with_probe(Proxy::builder(&upstream), "0s").store("file:records.db");
+    let proxy = builder.start();
+
+    proxy
+        .send(&Req::pay("k1"))
+        .assert_problem(502, "outcome-unknown", "unknown");
+    proxy.send(&Req::pay("k1")).assert_replayed(200);
+    stop(proxy);
+
+    let file = fs::read(builder.dir().join("records.db")).unwrap();
+    assert!(find(&file, b"the payment").is_some());
+    assert_eq!(find(&file, b"sid=secret"), None);
+}
+
+#[test]
+fn probe_without_a_free_connection_cancels_nothing() {
+    let latch = Latch::new();
+    let script_latch = latch.clone();
+    let upstream = Upstream::start(Script::on_request(move |exchange| {
+        match exchange.request.operation().as_str() {
+            "k1" => lose_response(exchange),
+            _ => script_latch.wait(),
+        }
+    }));
+    let proxy = with_probe(with_verified_callers(Proxy::builder(&upstream)), "0s")
+        .set("upstream", "max_connections = 1")
+        .set("upstream", "connect_timeout = '1s'")
+        .start();
+    proxy
+        .send(&payment("k1"))
+        .assert_problem(502, "outcome-unknown", "unknown");
+
+    let _other = payment("other").begin(proxy.address());
+    latch.wait_for_waiters(1);
+    let cancellation = proxy.send(&cancel(payment("k1")));
+
+    cancellation.assert_problem(503, "overloaded", "not-executed");
+    assert_eq!((probe_count(&upstream), upstream.executions("k1")), (0, 1));
+    latch.open();
+}
+
+#[test]
+fn response_that_exceeds_the_free_memory_is_recovered_by_a_later_probe() {
+    let upstream = Upstream::start(by_method(lose_response, |exchange| {
+        exchange.respond(200, &[], &vec![b'x'; 512 << 10]);
+    }));
+    let builder = with_probe(Proxy::builder(&upstream), "0s");
+    let proxy = builder
+        .clone()
+        .set("limits", "body_memory = '256KiB'")
+        .start();
+
+    proxy
+        .send(&Req::pay("k1"))
+        .assert_problem(502, "outcome-unknown", "unknown");
+    proxy
+        .send(&Req::pay("k1"))
+        .assert_problem(503, "overloaded", "not-executed");
+
+    proxy.reload(&builder).unwrap();
+    proxy.send(&Req::pay("k1")).assert_replayed(200);
+    assert_eq!(upstream.executions("k1"), 1);
 }
 
 #[test]

@@ -3,7 +3,8 @@
 use crate::{
     idempotency::transfers::{BY_STAMP, Transfers, transfer},
     support::{
-        client::Req,
+        client::{Req, parallel},
+        metrics::Scrape,
         probe::{by_method, pay, probe_count, wait_for_checks},
         proxy::{Proxy, ProxyBuilder},
         sync::Latch,
@@ -82,6 +83,55 @@ fn recovery_waits_for_a_check_after_a_restart_or_a_change_of_the_probe() {
     wait_for_checks(&proxy, "executed", 2);
     proxy.send(&transfer("lost")).assert_executed(201);
     assert_eq!(api.upstream.executions("lost"), 1);
+}
+
+#[test]
+fn check_does_not_count_for_another_route_or_another_stamp() {
+    let other_route: fn(&Transfers) -> ProxyBuilder =
+        |api| builder(api, SETTLE).route("name = 'other'\npath = '/transfers'");
+    let other_stamp: fn(&Transfers) -> ProxyBuilder = |api| {
+        Proxy::builder(&api.upstream)
+            .defaults(&BY_STAMP.replace("json:/reference", "json:/note"))
+            .defaults(SETTLE)
+    };
+
+    for reloaded in [other_route, other_stamp] {
+        let api = Transfers::start();
+        let proxy = builder(&api, SETTLE).start();
+        proxy.send(&transfer("first")).assert_executed(201);
+        wait_for_checks(&proxy, "executed", 1);
+
+        proxy.reload(&reloaded(&api)).unwrap();
+        lose_one(&api, &proxy);
+
+        expect_held(&proxy, "no check of this probe has found");
+        assert_eq!(api.upstream.executions("lost"), 0);
+    }
+}
+
+#[test]
+fn miss_holds_records_whether_it_precedes_or_follows_a_find() {
+    // Checks are ten seconds apart, so both orders run at the same time.
+    parallel(2, |index| {
+        let misses_first = index == 0;
+        let api = Transfers::start();
+        let proxy = builder(&api, SETTLE).start();
+        let checks = || Scrape::fetch(&proxy).sum("oncegate_probe_checks_total");
+
+        let mut keys = (0..).map(|number| format!("k{number}"));
+        for (count, misses) in [(1.0, misses_first), (2.0, !misses_first)] {
+            api.hide_rows(misses);
+            proxy.wait_until("the next check", || {
+                let request = transfer(&keys.next().unwrap());
+                proxy.send(&request).assert_executed(201);
+                checks() >= count
+            });
+        }
+        lose_one(&api, &proxy);
+
+        expect_held(&proxy, "has missed an executed operation in the last hour");
+        assert_eq!(api.upstream.executions("lost"), 0);
+    });
 }
 
 #[test]

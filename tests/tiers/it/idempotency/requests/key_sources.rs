@@ -3,7 +3,7 @@
 
 use crate::support::{
     client::Req,
-    probe::{by_method, lose_response, probe_count, with_probe},
+    probe::{by_method, lose_request, lose_response, probe_count, with_probe},
     proxy::{Proxy, ProxyBuilder},
     shadow::{PAY, send_and_count},
     upstream::Upstream,
@@ -245,6 +245,28 @@ fn probe_uses_a_key_from_the_body_but_never_a_request_hash() {
         (upstream.executions_total(), probe_count(&upstream)),
         (2, 1)
     );
+}
+
+/// An earlier request with the same content had the same record ID, so a probe would find that one.
+#[test]
+fn probe_never_uses_the_record_id_of_a_request_hash() {
+    let upstream = Upstream::start(by_method(lose_request, |exchange| {
+        exchange.respond(200, &[], b"an earlier payment")
+    }));
+    let probe = "probe.path = '/payments/{record_id}'";
+    let proxy = with_probe(Proxy::builder(&upstream), "0s")
+        .route(&format!(
+            "name = 'pay'\npath = '/pay'\n{probe}\n{WITH_HASH}"
+        ))
+        .start();
+
+    proxy
+        .send(&json("{}"))
+        .assert_problem(502, "outcome-unknown", "unknown");
+    proxy
+        .send(&json("{}"))
+        .assert_problem(409, "outcome-unknown", "unknown");
+    assert_eq!(upstream.executions_total(), 0);
 }
 
 #[test]
