@@ -966,14 +966,11 @@ fn address_that_is_down_gets_no_probe_although_the_other_refuses_it() {
     // The first check of the working address never ends, so no other can mark it down.
     let latch = Latch::new();
     let working = Api::on(upstream_behind(link), 200, hang_checks(&latch));
-    let _empty = Api::on(upstream_behind(empty_link), 200, |exchange| match exchange
-        .request
-        .target
-        .as_str()
-    {
+    let fail_checks = |exchange: &mut Exchange| match exchange.request.target.as_str() {
         "/hang" => exchange.respond(503, &[], b""),
         _ => not_found(exchange),
-    });
+    };
+    let _empty = Api::on(upstream_behind(empty_link), 200, fail_checks);
     let urls = [link, empty_link].map(|link| format!("unix:{}", link.display()));
     let proxy = with_probe(with_verified_callers(working.builder()), "1s")
         .set("upstream", &format!("url = {urls:?}"))
