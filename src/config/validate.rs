@@ -82,7 +82,6 @@ fn build_settings(
     let routes = routes::resolve(file, sink);
     if let Some(routes) = &routes {
         echo::check_when(file, routes, &defaults, sink);
-        conditions::check_key_tests(file, routes, &defaults, sink);
     }
 
     let listen = resolve_listen(&file.server.listen.value, base_dir);

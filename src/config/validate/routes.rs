@@ -60,7 +60,7 @@ pub(super) fn resolve(file: &ConfigFile, sink: &mut Sink) -> Option<Vec<Route>> 
         conditions::check_when(section, sink);
 
         // The policy is built even for a route that is skipped below, to report its errors.
-        let rules = conditions::rules_with_when_headers(section, file);
+        let rules = conditions::rules_with_when_headers(section);
         let policy = resolve_policy(&rules, path, file, sink);
 
         let Some(name) = &selector.name else {

@@ -13,14 +13,12 @@ use serde_json::{Value, json};
 use crate::support::{
     client::Req,
     metrics::Scrape,
-    probe::{self, by_method, lose_response, with_probe},
     proxy::{Proxy, ProxyBuilder, run_cli_in},
     repo::{code_blocks, read_repo_file},
     report,
-    scripts::execute_and_disconnect,
     shadow::{send_and_count, shadow_stats},
     sync::Latch,
-    upstream::{Exchange, Script, Upstream},
+    upstream::{Script, Upstream},
 };
 
 const PAY: &str = r#"{"op": "pay"}"#;
@@ -364,96 +362,26 @@ fn header_in_when_must_not_change_or_be_hidden() {
     assert_eq!(upstream.executions_total(), 1);
 }
 
-const HAS_KEY: &str = "'header:Idempotency-Key'";
-
 #[test]
-fn retry_is_replayed_after_a_reload_adds_or_removes_a_test_for_the_key() {
-    for (before, after) in [("", HAS_KEY), (HAS_KEY, "")] {
-        let found = |exchange: &mut Exchange| exchange.respond(200, &[], b"{}");
-        let upstream = Upstream::start(by_method(lose_response, found));
-        let config = |when| with_probe(with_routes(&upstream, &[("pay", when, "")]), "0s");
-        let proxy = config(before).start();
-        let (lost, answered) = (call("{}").key("lost"), call("{}").key("answered"));
-
-        proxy
-            .send(&lost)
-            .assert_problem(502, "outcome-unknown", "unknown");
-        upstream.set_script(by_method(probe::pay, found));
-        proxy.send(&answered).assert_executed(201);
-
-        proxy.reload(&config(after)).unwrap();
-
-        proxy.send(&answered).assert_replayed(201);
-        proxy.send(&lost).assert_replayed(200);
-        assert_eq!(upstream.executions_total(), 2);
-    }
-}
-
-#[test]
-fn test_for_the_key_ignores_its_quotes() {
+fn key_that_moves_to_the_source_of_another_route_gets_no_replay() {
     let upstream = Upstream::payments();
-    let proxy = with_routes(&upstream, &[("pay", HAS_KEY, "")]).start();
+    let routes = [
+        (
+            "pay",
+            "'header:X-Id'",
+            "key.header = 'X-Id'\nreplay.authorize = 'GET /me'",
+        ),
+        ("rest", "", ""),
+    ];
+    let proxy = with_routes(&upstream, &routes).start();
 
-    for (key, status) in [("\"k\"", "executed"), ("k", "replayed")] {
-        let request = call("{}").header("Idempotency-Key", key);
-        proxy.send(&request).assert_marked(201, status);
-    }
-    assert_eq!(upstream.executions_total(), 1);
-}
-
-#[test]
-fn retry_cannot_move_its_key_to_a_route_that_would_execute_it_again() {
-    let upstream = Upstream::start(execute_and_disconnect());
-    let by_id = ("by-id", "", "key.sources = ['json:/id']\nunknown = 'retry'");
-    let config = |lines| with_routes(&upstream, &[("pay", HAS_KEY, lines), by_id]);
-
-    let (code, output) = cli(&config(""), &["check"]);
-    assert_eq!(code, 78, "{output}");
-    assert!(output.contains("`fingerprint.headers`"), "{output}");
-
-    let proxy = config("fingerprint.headers = ['Idempotency-Key']").start();
-    let request = call(r#"{"id": "k"}"#);
     proxy
-        .send(&request.clone().key("k"))
-        .assert_problem(502, "outcome-unknown", "unknown");
+        .send(&call(PAY).header("X-Id", "k"))
+        .assert_executed(201);
+
+    // The route `rest` finds the same record, and would replay it without asking the API.
     proxy
-        .send(&request)
-        .assert_problem(422, "key-reused", "mismatch");
-    assert_eq!(upstream.executions_total(), 1);
-}
-
-#[test]
-fn test_for_the_key_is_refused_only_if_a_retry_could_get_other_rules() {
-    let upstream = Upstream::payments();
-    let retrying = "key.header = 'X-Id'\nunknown = 'retry'";
-    let pay = ("pay", "'header:X-Id'", retrying);
-    let with_lines = |lines| [pay, ("rest", "", lines)];
-
-    for (routes, code) in [
-        // `[defaults]` reads `Idempotency-Key`, and holds an unknown outcome.
-        (&[pay][..], 78),
-        (&with_lines(""), 78),
-        (&with_lines("unknown = 'retry'"), 0),
-        (&with_lines("key.header = 'X-Id'"), 0),
-        (&with_lines("key.sources = ['request-hash']"), 0),
-        (&with_lines("key.per_path = true"), 0),
-        (&with_lines("mode = 'shadow'"), 0),
-    ] {
-        let result = cli(&with_routes(&upstream, routes), &["check"]);
-        assert_eq!(result.0, code, "{routes:?}\n{}", result.1);
-    }
-}
-
-#[test]
-fn later_key_source_in_when_must_not_change() {
-    let upstream = Upstream::payments();
-    let sources = "key.sources = ['header:Idempotency-Key', 'header:X-Id']";
-    let proxy = with_routes(&upstream, &[("pay", "'header:X-Id'", sources)]).start();
-    let request = |id| call("{}").key("k").header("X-Id", id);
-
-    proxy.send(&request("1")).assert_executed(201);
-    proxy
-        .send(&request("2"))
+        .send(&call(PAY).key("k"))
         .assert_problem(422, "key-reused", "mismatch");
     assert_eq!(upstream.executions_total(), 1);
 }
