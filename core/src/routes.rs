@@ -18,6 +18,7 @@
 
 mod host;
 pub mod id_settings;
+mod keyless;
 mod lost_protection;
 mod path;
 mod route;

@@ -13,6 +13,7 @@ mod echo;
 mod fields;
 mod jwt_section;
 mod key_sources;
+mod keyless_routes;
 mod outcome;
 mod postgres_tls;
 mod probe;
@@ -58,6 +59,7 @@ pub(super) fn validate(
     mut sink: Sink,
 ) -> Result<(Settings, Vec<Diagnostic>), Diagnostics> {
     if let Some(settings) = build_settings(file, rotation, base_dir, env, &mut sink) {
+        keyless_routes::check(file, &settings.routes, &mut sink);
         warnings::report_warnings(file, &settings, env, &mut sink);
         if !sink.has_errors() {
             return Ok((settings, sink.finish()));

@@ -217,11 +217,14 @@ fn matcher_of(route: &Route, table: &RouteTable) -> Values {
 
 /// Describes the routes that are tried before `route`, match some of its requests, and have other
 /// rules. Adding such a route changes the IDs of the requests that it takes from `route`.
+///
+/// A [keyless route](super::keyless) is left out, because it takes no request that has an ID.
 fn overlapping_routes(route: &Route, table: &RouteTable) -> BTreeSet<String> {
     let rules = rules_of(route);
     table
         .routes
         .iter()
+        .filter(|other| !other.is_keyless())
         .filter(|other| other.takes_requests_from(route) && rules_of(other) != rules)
         .map(|other| describe_requests(other))
         .collect()

@@ -23,7 +23,12 @@ impl RouteTable {
     pub fn lost_protection<'t>(&'t self, old: &'t Self) -> Vec<LostProtection<'t>> {
         let mut losses = Vec::new();
         for from in old.enforcing() {
-            for to in self.all().filter(|to| to.matcher.overlaps(&from.matcher)) {
+            // A request without a key had no protection to lose.
+            let may_get_key = |to: &&Route| {
+                to.matcher.overlaps(&from.matcher) && !to.possible_key_sources(from).is_empty()
+            };
+
+            for to in self.all().filter(may_get_key) {
                 let is_lost = |method: &&Method| {
                     to.leaves_unprotected(method)
                         && old.may_select(from, method, to)
@@ -41,7 +46,7 @@ impl RouteTable {
 
     /// Returns `false` if an earlier route takes all requests with `method` that match both this
     /// table's `route` and `other`.
-    fn may_select(&self, route: &Route, method: &Method, other: &Route) -> bool {
+    pub(super) fn may_select(&self, route: &Route, method: &Method, other: &Route) -> bool {
         !self.routes.iter().any(|earlier| {
             earlier.precedes(route)
                 && earlier.policy.has_method(method)

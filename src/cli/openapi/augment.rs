@@ -437,7 +437,9 @@ fn match_on_server(
     let candidates = routes.candidates(method, &server.authority, &path);
 
     let protects = |route: &Route| route.is_enforcing() && route.policy.methods.contains(method);
-    let first = candidates.iter().copied().find(|route| protects(route))?;
+    // A keyless route comes last, because the document should tell clients how to send a key.
+    let protecting = candidates.iter().copied().filter(|route| protects(route));
+    let first = protecting.min_by_key(|route| route.is_keyless())?;
     let all_require_its_key = candidates.iter().all(|candidate| {
         let key = &candidate.policy.key;
         protects(candidate) && key.required && key.sources == first.policy.key.sources

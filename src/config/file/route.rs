@@ -63,7 +63,8 @@ pub(in crate::config) struct RouteSelector {
     pub(in crate::config) ignore_case: Located<bool>,
     /// Conditions that must all hold for the request. `FIELD` holds if the field is present.
     /// `FIELD=VALUE` holds if it has that value. A field is `json:/POINTER`, `xml:/PATH`,
-    /// `form:NAME`, `query:NAME` or `header:NAME`.
+    /// `form:NAME`, `query:NAME` or `header:NAME`. `!header:NAME` and `!query:NAME` hold if the
+    /// field is absent.
     pub(in crate::config) when: List<Condition>,
 }
 

@@ -58,12 +58,17 @@ pub(super) fn check_when(route: &Route, sink: &mut Sink) {
             sink.error(span.clone(), message).hint(hint);
         }
 
-        let is_contradicted = when[..index]
+        let contradicted = when[..index]
             .iter()
-            .any(|earlier| earlier.value.contradicts(&condition.value));
-        if is_contradicted {
-            let message = format!("`when` requires two values of `{field}`");
-            let hint = "all conditions must hold; write one route for each value";
+            .find(|earlier| earlier.value.contradicts(&condition.value));
+        if let Some(earlier) = contradicted {
+            let tests = [&earlier.value.test, &condition.value.test];
+            let message = if tests.contains(&&Test::Absent) {
+                format!("`when` requires that `{field}` is both present and absent")
+            } else {
+                format!("`when` requires two values of `{field}`")
+            };
+            let hint = "all conditions must hold; write one route for each case";
             sink.error(span.clone(), message).hint(hint);
         }
     }
@@ -77,7 +82,11 @@ pub(super) fn check_outcome(
 ) {
     for condition in conditions.all() {
         let field = &condition.value.field;
-        if matches!(field, FieldSource::Form(_) | FieldSource::Query(_)) {
+        if condition.value.test == Test::Absent {
+            let message = "`!FIELD` is allowed only in `when`";
+            let hint = "name a field that the failed response has";
+            sink.error(condition.span.clone(), message).hint(hint);
+        } else if matches!(field, FieldSource::Form(_) | FieldSource::Query(_)) {
             let message = format!("`{field}` is not a field of a response");
             let hint = "use `json:/POINTER`, `xml:/PATH`, `header:NAME` or `body`";
             sink.error(condition.span.clone(), message).hint(hint);

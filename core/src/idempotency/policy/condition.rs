@@ -1,7 +1,7 @@
 //! Conditions on a request or response, as in `when`, `outcome.release_if` and
 //! `outcome.unknown_if`.
 
-use std::str::FromStr;
+use std::{fmt, str::FromStr};
 
 use crate::idempotency::message::{
     ExtractError, FieldSource, Message, ParseSourceError,
@@ -11,8 +11,7 @@ use crate::idempotency::message::{
 /// A test of one field of a request or response.
 ///
 /// `FromStr` and `Display` use the configuration syntax.
-#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
-#[display("{field}{test}")]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Condition {
     /// The field to test.
     pub field: FieldSource,
@@ -21,16 +20,15 @@ pub struct Condition {
 }
 
 /// The form of a [`Condition`]. A value is never empty, and is compared exactly.
-#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Test {
     /// `FIELD`. A JSON `null`, `false` or `[]` does not count as present.
-    #[display("")]
     Present,
+    /// `!FIELD`, where the field is a header or a query parameter. An empty one is present.
+    Absent,
     /// `FIELD=VALUE`.
-    #[display("={_0}")]
     Equals(String),
     /// `FIELD!=VALUE`, where the value is how a webhook handler acknowledges an event.
-    #[display("!={_0}")]
     Differs(String),
 }
 
@@ -49,18 +47,25 @@ impl Condition {
         let found = reading.scalar.as_ref().map_err(|error| *error);
         match &self.test {
             Test::Present => reading.is_present,
+            Test::Absent => Ok(!reading.is_present?),
             Test::Equals(value) => Ok(found?.as_ref() == Some(value)),
             Test::Differs(value) => Ok(found?.as_ref() != Some(value)),
         }
     }
 
-    /// Returns whether the two conditions require different values of one field.
+    /// Returns whether the two conditions require different values of one field, or both its
+    /// presence and its absence.
     pub fn contradicts(&self, other: &Self) -> bool {
-        let (Test::Equals(value), Test::Equals(other_value)) = (&self.test, &other.test) else {
+        if self.field != other.field {
             return false;
-        };
+        }
 
-        self.field == other.field && value != other_value
+        match (&self.test, &other.test) {
+            (Test::Equals(value), Test::Equals(other_value)) => value != other_value,
+            (Test::Absent, Test::Present | Test::Equals(_))
+            | (Test::Present | Test::Equals(_), Test::Absent) => true,
+            _ => false,
+        }
     }
 
     /// Returns whether `other` holds whenever this condition does.
@@ -77,13 +82,31 @@ impl Condition {
     }
 }
 
+impl fmt::Display for Condition {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let field = &self.field;
+        match &self.test {
+            Test::Present => write!(formatter, "{field}"),
+            Test::Absent => write!(formatter, "!{field}"),
+            Test::Equals(value) => write!(formatter, "{field}={value}"),
+            Test::Differs(value) => write!(formatter, "{field}!={value}"),
+        }
+    }
+}
+
 impl FromStr for Condition {
     /// A message for the operator.
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
         let (field, test) = match text.split_once('=') {
-            None => (text, Test::Present),
+            None => match text.strip_prefix('!') {
+                Some(field) => (field, Test::Absent),
+                None => (text, Test::Present),
+            },
+            Some(_) if text.starts_with('!') => {
+                return Err("`!FIELD` takes no value; it holds if the field is absent".to_owned());
+            }
             Some((field, value)) => match field.strip_suffix('!') {
                 Some(field) => (field, Test::Differs(value.to_owned())),
                 None => (field, Test::Equals(value.to_owned())),
@@ -91,19 +114,21 @@ impl FromStr for Condition {
         };
 
         let has_invalid_value = match &test {
-            Test::Present => false,
+            Test::Present | Test::Absent => false,
             Test::Equals(value) | Test::Differs(value) => value.is_empty() || is_padded(value),
         };
         if is_padded(field) || has_invalid_value {
-            let message = "expected `FIELD`, `FIELD=VALUE` or `FIELD!=VALUE`, with a value that is \
-                           not empty or padded";
+            let message = "expected `FIELD`, `!FIELD`, `FIELD=VALUE` or `FIELD!=VALUE`, with a \
+                           value that is not empty or padded";
             return Err(message.to_owned());
         }
 
-        Ok(Self {
-            field: parse_field(field)?,
-            test,
-        })
+        let field = parse_field(field)?;
+        if test == Test::Absent && field.reads_body() {
+            let message = "`!` cannot test the body; use `!header:NAME` or `!query:NAME` in `when`";
+            return Err(message.to_owned());
+        }
+        Ok(Self { field, test })
     }
 }
 
@@ -187,6 +212,9 @@ mod tests {
             ("query:a", "a", Ok(true)),
             ("query:a", "a=%FF", Ok(true)),
             ("query:a", "a&a", Err(Ambiguous)),
+            ("!query:a", "b=1", Ok(true)),
+            ("!query:a", "a=", Ok(false)),
+            ("!query:a", "a&a", Err(Ambiguous)),
         ] {
             let actual = holds(condition, content);
             assert_eq!(actual, expected, "{condition} in {content}");
@@ -275,6 +303,10 @@ mod tests {
             ("json:/a", "json:/a", false, true),
             ("json:/a=x", "json:/b=y", false, false),
             ("json:/a=x", "json:/b", false, false),
+            ("!query:a", "query:a", true, false),
+            ("query:a=x", "!query:a", true, false),
+            ("!query:a", "!query:a", false, true),
+            ("!query:a", "query:b", false, false),
         ] {
             let one: Condition = one.parse().unwrap();
             let other: Condition = other.parse().unwrap();
@@ -292,6 +324,8 @@ mod tests {
             "header:a=\"b\"",
             "xml:/a/@b=c:d",
             "form:a",
+            "!header:a",
+            "!query:a",
             "body",
             "body=a=b",
             "body=a!=b",
@@ -311,6 +345,15 @@ mod tests {
             "header:=x",
             "a=x",
             "body:a=x",
+            "!",
+            "! header:a",
+            "!!header:a",
+            "!header:a=x",
+            "!header:a!=x",
+            "!json:/a",
+            "!xml:/a",
+            "!form:a",
+            "!body",
         ] {
             assert!(text.parse::<Condition>().is_err(), "{text}");
         }

@@ -160,7 +160,7 @@ impl ResponseFields<'_> {
             body: content,
         };
         match &condition.test {
-            Test::Present | Test::Equals(_) => Truth::of(condition, &message),
+            Test::Present | Test::Absent | Test::Equals(_) => Truth::of(condition, &message),
             Test::Differs(_) => Truth::of_negated(condition, &message),
         }
     }

@@ -6,6 +6,7 @@ mod hash_without_caller;
 mod key_reuse;
 mod key_sources;
 mod key_validation;
+mod keyless_route;
 mod record_identity;
 mod route_fields;
 mod trailing_slash;
