@@ -130,7 +130,7 @@ impl Page {
     /// Returns each configuration that the page prints, writes with `cat`, or edits with a `diff`.
     ///
     /// A diff applies to the page's previous configuration. If there is none, or if the diff is an
-    /// alternative to an earlier diff, it applies to the starter file in either mode.
+    /// alternative to an earlier step, it applies to the starter file in either mode.
     pub fn configurations(&self) -> Vec<String> {
         let mut files: Vec<String> = Vec::new();
         for block in self.blocks() {
@@ -146,7 +146,8 @@ impl Page {
                     }
                 }
                 ("diff", name) if name.unwrap_or(CONFIG_FILE).ends_with(".toml") => {
-                    let edited = match files.last().map(|file| apply_diff(file, block.text)) {
+                    let previous = files.last().filter(|file| !repeats_route(file, block.text));
+                    let edited = match previous.map(|file| apply_diff(file, block.text)) {
                         Some(Ok(file)) => Ok(file),
                         Some(Err(_)) | None => apply_diff(&enforcing_starter(), block.text)
                             .or_else(|_| apply_diff(&starter(), block.text)),
@@ -158,6 +159,13 @@ impl Page {
         }
         files
     }
+}
+
+/// Returns whether `diff` adds a route with a name that `file` already has.
+fn repeats_route(file: &str, diff: &str) -> bool {
+    diff.lines()
+        .filter_map(|line| line.strip_prefix("+name = "))
+        .any(|name| file.contains(&format!("\nname = {name}")))
 }
 
 /// Returns the configuration that `oncegate init` writes.

@@ -170,23 +170,6 @@ fn expect_one_payment_with_key(terminal: &mut Terminal, key: &str) {
     expect_one_payment(terminal, key, &format!("-H 'Idempotency-Key: {key}'"));
 }
 
-/// Returns [`ALREADY_ENFORCING`] with the values that the reader notes before the edits.
-fn section_with_noted_id(terminal: &mut Terminal) -> Page {
-    let section = Page::guide("without-keys").section(ALREADY_ENFORCING);
-    terminal.follow_block(&section.blocks().next().unwrap());
-
-    let explanation = terminal.run("explain -H 'Idempotency-Key: K-1'");
-    let noted = |label| {
-        let value = explanation
-            .lines()
-            .find_map(|line| line.strip_prefix(label));
-        value.unwrap().trim()
-    };
-    section
-        .replace("f37452f7…", noted("fingerprint"))
-        .replace("5d1c07e2…", noted("record ID"))
-}
-
 /// The example API, in which a payment with `seconds` runs until the test writes to `~/finish`.
 const API_WITH_HELD_PAYMENTS: &str = r#"mkfifo finish && python3 -c '
 import runpy, time
@@ -199,80 +182,121 @@ fn held_payment(key: &str) -> String {
     payment("alice", &order, &format!("-H 'Idempotency-Key: {key}'"))
 }
 
+/// Runs `oncegate reload`, which must not warn.
+fn reload(terminal: &mut Terminal) {
+    let output = terminal.run("oncegate reload");
+    assert!(!output.contains("warning"), "{output}");
+}
+
+/// Returns the lines of `explain` that say where the record of a payment with a key is.
+fn record_of_keyed_payment(terminal: &mut Terminal) -> Vec<String> {
+    let explanation = terminal.run(
+        "oncegate explain POST /api/payments -H 'Authorization: Bearer alice' --identity 1 \
+         -H 'Idempotency-Key: K-1'",
+    );
+
+    let line_with = |label| explanation.lines().find(|line| line.starts_with(label));
+    let lines = ["route", "fingerprint", "record ID"].map(line_with);
+    lines.map(|line| line.unwrap().to_owned()).to_vec()
+}
+
 #[test]
 fn clients_with_keys_stay_protected_while_a_route_without_keys_is_added() {
+    let page = Page::guide("without-keys");
     let mut terminal = Terminal::with_own_oncegate();
     terminal.stop("api");
     terminal.serve("api", API_WITH_HELD_PAYMENTS);
-    let section = section_with_noted_id(&mut terminal);
+    let record = record_of_keyed_payment(&mut terminal);
 
     expect_one_payment_with_key(&mut terminal, "earlier");
     let earlier_retry = payment("alice", "earlier", "-H 'Idempotency-Key: earlier'");
+    terminal.run(&format!("{} >/dev/null &", held_payment("pending")));
+    terminal.wait_for(
+        "curl -s 'http://127.0.0.1:9000/api/payments?order_id=pending'",
+        r#"{"count": 1,…"#,
+    );
 
-    for (step, block) in section.blocks().enumerate() {
-        let key = format!("step-{step}");
-        terminal.run(&format!("{} >/dev/null &", held_payment(&key)));
-        terminal.wait_for(
-            &format!("curl -s 'http://127.0.0.1:9000/api/payments?order_id={key}'"),
-            r#"{"count": 1,…"#,
-        );
+    terminal.follow(&page.section(ALREADY_ENFORCING));
+    reload(&mut terminal);
+    terminal.expect(&earlier_retry, "Idempotency-Status: replayed");
+    terminal.expect(&payment("alice", "trial", ""), "HTTP/1.1 201 Created");
 
-        terminal.follow_block(&block);
+    let enforcing = page.section("Enforce");
+    terminal.follow_block(&enforcing.blocks().next().unwrap());
+    reload(&mut terminal);
+    terminal.expect(&earlier_retry, "Idempotency-Status: replayed");
 
-        terminal.run("echo > ~/finish");
-        terminal.expect(&held_payment(&key), "Idempotency-Status: replayed");
-        terminal.expect(&earlier_retry, "Idempotency-Status: replayed");
-    }
-    expect_one_payment_with_key(&mut terminal, "later");
+    terminal.run("echo > ~/finish");
+    terminal.expect(&held_payment("pending"), "Idempotency-Status: replayed");
+    assert_eq!(record_of_keyed_payment(&mut terminal), record);
     expect_one_payment(&mut terminal, "without-key", "");
 
-    // Each step makes one payment, and so do the orders `earlier`, `later` and `without-key`.
-    terminal.expect_payments(section.blocks().count() + 3);
+    // The orders are `earlier`, `pending`, `trial` and `without-key`.
+    terminal.expect_payments(4);
 }
 
 #[test]
-fn check_of_the_edits_finds_a_wrong_condition_before_any_reload() {
-    let mut terminal = Terminal::with_own_oncegate();
-    let section = section_with_noted_id(&mut terminal)
-        .replace("header:Idempotency-Key", "header:X-Idempotency-Key");
-    let blocks: Vec<_> = section
-        .blocks()
-        .take_while(|block| !block.text.contains("oncegate reload"))
-        .collect();
-    let (check, edits) = blocks.split_last().unwrap();
+fn printed_check_finds_a_wrong_condition_before_any_reload() {
+    let when = r#"when = ["!header:Idempotency-Key"]"#;
 
-    for block in edits {
-        terminal.follow_block(block);
+    for wrong in [
+        when.replace("Idem", "X-Idem"),
+        when.replace('!', ""),
+        String::new(),
+    ] {
+        let section = Page::guide("without-keys").section(ALREADY_ENFORCING);
+        let section = section.replace(when, &wrong);
+        let [_, route, check] = &section.blocks().collect::<Vec<_>>()[..] else {
+            panic!("the section should have three blocks");
+        };
+        let mut terminal = Terminal::with_own_oncegate();
+
+        terminal.follow_block(route);
+
+        let mut steps = check.text.split("$ ").skip(1);
+        let passes = steps.all(|step| {
+            let (command, expected) = step.split_once('\n').unwrap();
+            terminal.prints(command, expected)
+        });
+        assert!(!passes, "{wrong}");
     }
-
-    let (command, expected) = check.text.split_once('\n').unwrap();
-    assert!(!terminal.prints(command.strip_prefix("$ ").unwrap(), expected));
-    expect_one_payment_with_key(&mut terminal, "after-the-check");
-    terminal.expect_payments(1);
 }
 
-fn add_shadow_route(terminal: &Terminal, route: &str) {
+/// Adds the form's route for `path` as the forms guide tells a reader who already enforces.
+fn add_form_route(terminal: &mut Terminal, path: &str) {
+    let settings = [
+        r#"mode = "shadow""#,
+        r#"when = ["!header:Idempotency-Key"]"#,
+    ];
+    let instruction = format!("`{}`", settings.join("` and `"));
+    assert!(Page::guide("html-forms").text.contains(&instruction));
+
     let file = terminal.file(CONFIG_FILE);
+    let route = forms_guide::route().replace("/checkout/preview/", path);
+    let settings = settings.join("\n");
     terminal.write(
         CONFIG_FILE,
-        &format!("{file}[[route]]\n{route}mode = \"shadow\"\n"),
+        &format!("{file}[[route]]\n{route}{settings}\n"),
     );
+    reload(terminal);
 }
 
 #[test]
 fn clients_with_keys_stay_protected_while_a_form_is_added_on_their_path() {
     let mut terminal = Terminal::with_own_oncegate();
-    let section = section_with_noted_id(&mut terminal);
     expect_one_payment_with_key(&mut terminal, "earlier");
-
-    terminal.follow(&section.section("Limit your route to requests with a key"));
-    let route = forms_guide::route().replace("/checkout/preview/", "/api/payments");
-    add_shadow_route(&terminal, &route);
-    terminal.follow(&section.section("Check the edits, and reload"));
-
     let earlier_retry = payment("alice", "earlier", "-H 'Idempotency-Key: earlier'");
+
+    add_form_route(&mut terminal, "/api/payments");
     terminal.expect(&earlier_retry, "Idempotency-Status: replayed");
-    terminal.expect_payments(1);
+
+    terminal.follow(&Page::guide("html-forms").section("Enforce"));
+    terminal.expect(&earlier_retry, "Idempotency-Status: replayed");
+    let form = payment("alice", "form", "-b sessionid=alice");
+    for status in ["executed", "replayed"] {
+        terminal.expect(&form, &format!("Idempotency-Status: {status}"));
+    }
+    terminal.expect_payments(2);
 }
 
 #[test]
@@ -281,8 +305,7 @@ fn clients_with_keys_stay_protected_while_a_form_is_added() {
     let mut terminal = Terminal::open();
     terminal.follow(&Page::guide("webhooks").section("Set up an example"));
 
-    add_shadow_route(&terminal, &forms_guide::route());
-    terminal.run("oncegate reload");
+    add_form_route(&mut terminal, "/checkout/preview/");
 
     let titles = ["Make a trial", "Enforce", "Check that it works"];
     for (step, title) in titles.into_iter().enumerate() {
