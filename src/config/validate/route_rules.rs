@@ -17,7 +17,7 @@ use crate::config::{
 };
 
 /// The response headers that oncegate sets on every replay.
-const REPLAY_HEADERS: [&str; 3] = ["date", "idempotency-status", "idempotent-replayed"];
+const REPLAY_HEADERS: [&str; 2] = ["idempotency-status", "idempotent-replayed"];
 
 pub(super) fn check(rules: &Rules, file: &ConfigFile, sink: &mut Sink) {
     check_lease(rules, file, sink);

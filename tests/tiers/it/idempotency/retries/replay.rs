@@ -68,6 +68,24 @@ fn keep_headers_and_drop_headers_override_defaults() {
     );
 }
 
+/// An API may sign its `Date`, and the signature is valid only with the stored value.
+#[test]
+fn replay_has_the_stored_date_only_if_it_is_kept() {
+    for (kept, has_stored_date) in [("'Date'", true), ("", false)] {
+        let upstream = Upstream::start(many_headers());
+        let proxy = Proxy::builder(&upstream)
+            .defaults(&format!("replay.keep_headers = [{kept}]"))
+            .start();
+
+        let first = proxy.send(&Req::pay("k1"));
+        let replay = proxy.send(&Req::pay("k1"));
+
+        let dates = replay.assert_replayed(201).headers("date");
+        assert_eq!(dates.len(), 1);
+        assert_eq!(dates == first.headers("date"), has_stored_date);
+    }
+}
+
 #[test]
 fn replay_ignores_conditional_and_range_headers() {
     let upstream = Upstream::start(many_headers());
