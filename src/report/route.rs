@@ -5,7 +5,7 @@ use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 use http::StatusCode;
 use oncegate_core::{
     idempotency::{
-        ProbePlan,
+        Policy, ProbePlan,
         policy::{Mode, OnUnknown},
         protocol::operator,
         shadow::FirstOutcome,
@@ -61,7 +61,7 @@ impl Instance<'_> {
         let mode = route.policy.mode;
         let mut card = match mode {
             Mode::Enforce => requests.card(&counts.rejected),
-            Mode::Shadow => counts.shadow.card(without_key),
+            Mode::Shadow => counts.shadow.card(without_key, &route.policy),
             Mode::Off => Card::default(),
         };
 
@@ -238,7 +238,7 @@ impl ShadowStats {
         }
     }
 
-    fn card(&self, without_key: u64) -> Card {
+    fn card(&self, without_key: u64, policy: &Policy) -> Card {
         let counts = [
             row(without_key, "without a key", Unprotected, None),
             row(self.not_observed, "not evaluated", Unprotected, None),
@@ -262,13 +262,18 @@ impl ShadowStats {
             0 => "probably executed twice",
             _ => "probably executed twice, or two intended orders",
         };
+        // Shadow mode ignores the conditions on the body, which could have released the key.
+        let after_error = if policy.outcome_reads_body() {
+            "enforcing may have replayed the error"
+        } else {
+            "enforcing would have replayed the error"
+        };
         let duplicates = self.duplicates.iter().filter_map(|(duplicate, &count)| {
             let label = duplicate.to_string();
             if duplicate.has_probably_executed_twice() {
                 row(count, &label, ExecutedTwice, Some(twice))
             } else if duplicate.has_succeeded_after_error() {
-                let hint = "enforcing would have replayed the error";
-                row(count, &label, Other, Some(hint))
+                row(count, &label, Other, Some(after_error))
             } else {
                 row(count, &label, Other, None)
             }

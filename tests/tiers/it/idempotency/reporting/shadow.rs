@@ -98,23 +98,25 @@ fn concurrent_duplicate_counts_as_would_block() {
     drop(first);
 }
 
+/// Sends a payment and its retry, which `upstream` answers with `statuses`.
+fn send_twice(proxy: &Proxy, upstream: &Upstream, key: &str, statuses: [u16; 2]) {
+    for status in statuses {
+        upstream.set_script(Script::on_request(move |exchange| {
+            exchange.respond(status, &[], b"");
+        }));
+        send_and_count(proxy, &Req::pay(key));
+    }
+}
+
 #[test]
 fn report_says_that_enforcing_would_have_replayed_an_error() {
     let upstream = Upstream::payments();
     let proxy = proxy_builder(&upstream).start();
-    let send_twice = |key, statuses: [u16; 2]| {
-        for status in statuses {
-            upstream.set_script(Script::on_request(move |exchange| {
-                exchange.respond(status, &[], b"");
-            }));
-            send_and_count(&proxy, &Req::pay(key));
-        }
-    };
 
-    send_twice("failed", [500, 500]);
+    send_twice(&proxy, &upstream, "failed", [500, 500]);
     let before = report::fetch(&proxy);
-    send_twice("repaired", [500, 201]);
-    send_twice("declined", [402, 201]);
+    send_twice(&proxy, &upstream, "repaired", [500, 201]);
+    send_twice(&proxy, &upstream, "declined", [402, 201]);
 
     let text = report(&proxy, &[]);
     for row in [
@@ -128,6 +130,25 @@ fn report_says_that_enforcing_would_have_replayed_an_error() {
         report::kinds(&report::fetch(&proxy)),
         report::kinds(&before)
     );
+}
+
+#[test]
+fn report_is_unsure_about_the_replay_of_an_error_if_the_outcome_reads_the_body() {
+    for (condition, verb) in [
+        ("release_if = ['json:/code=busy']", "may"),
+        ("unknown_if = ['json:/errors']", "may"),
+        ("release_if = ['header:X-Code=busy']", "would"),
+    ] {
+        let upstream = Upstream::payments();
+        let route = format!("{PAY}\noutcome.{condition}");
+        let proxy = Proxy::builder(&upstream).route(&route).start();
+
+        send_twice(&proxy, &upstream, "repaired", [500, 201]);
+
+        let text = report(&proxy, &[]);
+        let row = format!("500 -> 201   enforcing {verb} have replayed the error\n");
+        assert!(text.contains(&row), "{condition}\n{text}");
+    }
 }
 
 #[test]
