@@ -3,14 +3,14 @@
 
 import { findRecord, recordPages, request, storedToken } from "./api.js";
 import { byId, countRecords, element, showNotice, untrusted, withCode } from "./dom.js";
-import { displayName, isResolvable, isStoredRejection, referenceValues } from "./record.js";
+import { displayName, isResolvable, isStoredRejection, recordUrl, referenceValues } from "./record.js";
 import { findsParts, unreadableWarning } from "./search.js";
 import { focusRow, listedRecords, replaceRows, selectAll } from "./table.js";
 
 const RECORD_CHANGED =
   "Your verdict was not applied, because the record changed after you listed it. " +
   "A response may have arrived, or another operator may have resolved it; see the audit log. " +
-  "Press Refresh to see whether it still needs a verdict.";
+  "Open the record to see whether it still needs a verdict.";
 
 const NEEDS_RESPONSE = "The API answered with a 4xx. Enter the response that retries should get instead.";
 
@@ -227,10 +227,14 @@ function showResults({ executed, viewHash }, resolved, failures, nextRow) {
   }
 }
 
+// Tab stops at every failure. It would otherwise go from the list to "Select all", which the next
+// press of Space would tick.
 function failureItem(record, message) {
-  const name = element("strong", {}, untrusted(displayName(record)));
-  return element("li", {}, name, ": ", ...withCode(message));
+  const link = element("a", { href: recordUrl(record) }, untrusted(displayName(record)));
+  return element("li", {}, element("strong", {}, link), ": ", ...withCode(message));
 }
+
+const failureWithoutRecord = (message) => element("li", { tabindex: 0 }, message);
 
 function normalizedReferences(record) {
   return referenceValues(record).map((value) => value.trim().toLowerCase());
@@ -345,7 +349,7 @@ dialog.addEventListener("submit", async (event) => {
 
   // The rows change all at once as the dialog closes, so that none moves under the pointer later.
   const { replacements, readError } = await readReplacements(changed, pending);
-  for (const text of [warning, readError].filter(Boolean)) failures.push(element("li", {}, text));
+  failures.push(...[warning, readError].filter(Boolean).map(failureWithoutRecord));
 
   setBusy(false);
   dialog.close();
@@ -358,4 +362,8 @@ dialog.addEventListener("close", () => {
   if (!document.activeElement.closest("header, main")) focusRow(pending.records[0]);
 });
 dialog.addEventListener("input", updateForm);
+byId("failures").addEventListener("keydown", (event) => {
+  // Space would scroll the failures out of sight.
+  if (event.key === " ") event.preventDefault();
+});
 byId("cancel").addEventListener("click", () => dialog.close());

@@ -166,6 +166,19 @@ async function expectInView(locator) {
   assert.ok(isInView, `${locator} is out of sight in ${JSON.stringify(locator.page().viewportSize())}`);
 }
 
+/** Presses Space, and asserts that `locator` is in view once any scrolling has had time to begin. */
+async function pressSpaceAndExpectInView(locator) {
+  const page = locator.page();
+  const before = await page.evaluate(() => scrollY);
+  await press(page, "Space");
+  await page.evaluate(async () => {
+    for (let frame = 0; frame < 10; frame++) await new Promise(requestAnimationFrame);
+  });
+
+  assert.equal(await page.evaluate(() => scrollY), before);
+  await expectInView(locator);
+}
+
 const scrollToRow = (page, number) =>
   page.locator(`#rows tr:nth-child(${number})`).evaluate((row) => row.scrollIntoView({ block: "center" }));
 
@@ -279,6 +292,55 @@ const scenarios = {
     await waitForText(page, "0 of 39 records");
     await expectInView(page.getByText("Marked 1 record as not executed: order-25"));
     assert.equal(await page.locator("#failures li").count(), 0);
+  },
+
+  async keysAfterFailure(browser) {
+    const page = await open(browser);
+    await signIn(page);
+    await listView(page, "All", 40);
+    const failure = page.locator("#failures li");
+
+    // The operator presses Space once too often, and then the keys that would select the next row.
+    const expectHarmlessKeys = async (tabStop) => {
+      await expectFocus(page.locator("#failures"));
+      await pressSpaceAndExpectInView(failure);
+      await press(page, "Tab");
+      await pressSpaceAndExpectInView(failure);
+      await expectNoSelection(page);
+      await expectFocus(tabStop);
+      await expectAccessible(page);
+    };
+
+    // This failure has no record, because the verdict itself succeeds.
+    await page.route(/\/records\/\w+$/, (route) => route.abort(), { times: 1 });
+    await chooseInToolbar(page, "executed", "order-30");
+    await confirmVerdict(page);
+    await expectHarmlessKeys(failure.filter({ hasText: "Cannot list the changed records" }));
+
+    await page.route(/\/resolve$/, (route) => route.abort(), { times: 1 });
+    await chooseInToolbar(page, "not executed", "order-25");
+    await confirmVerdict(page);
+    await expectHarmlessKeys(failure.getByRole("link", { name: "order-25" }));
+    await screenshot(page, "failure-link");
+
+    await press(page, "Enter");
+    await page.locator("#details").getByText("order-25").waitFor();
+  },
+
+  async changedToServerError(browser) {
+    const page = await openQueue(browser, 1);
+    const retry = { method: "POST", headers: { Authorization: "Bearer a", "Idempotency-Key": "k" } };
+    assert.equal((await fetch(argument, retry)).status, 500);
+
+    await chooseInToolbar(page, "not executed", "k");
+    await confirmVerdict(page);
+    await waitForText(page, "Open the record to see whether it still needs a verdict.");
+    await waitForText(page, "There are no unknown outcomes.");
+
+    await press(page, "Tab", "Enter");
+    const details = page.locator("#details");
+    await details.getByText("Server error").waitFor();
+    await details.getByRole("button", { name: "Mark as executed" }).waitFor();
   },
 
   async selectionAfterVerdict(browser) {

@@ -187,6 +187,34 @@ fn failed_verdict_is_in_sight_has_the_focus_and_keeps_its_row_in_every_view() {
 }
 
 #[test]
+fn tab_and_space_after_a_failure_select_nothing_and_keep_it_in_sight() {
+    let (upstream, redis) = (Upstream::payments(), RedisServer::start());
+    let proxy = proxy_with_forty_records(&upstream, &redis, 500);
+
+    browse("keysAfterFailure", &proxy, "");
+}
+
+#[test]
+fn refused_verdict_leads_to_the_record_that_has_become_a_server_error() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream)
+        .defaults("unknown = 'retry'\nreference = ['key']")
+        .start();
+    let host = proxy.address().tcp().to_string();
+    let request = Req::new("POST", "/pay").host(&host).auth("a").key("k");
+    make_unknown(&proxy, &upstream, &request);
+    upstream.set_script(Script::on_request(|exchange| {
+        exchange.respond(500, &[], b"")
+    }));
+
+    browse(
+        "changedToServerError",
+        &proxy,
+        &format!("http://{host}/pay"),
+    );
+}
+
+#[test]
 fn record_of_an_earlier_verdict_does_not_join_the_next_in_any_view() {
     for (view, status) in VIEWS {
         let (upstream, redis) = (Upstream::payments(), RedisServer::start());
