@@ -5,6 +5,7 @@ mod cluster_interrupted_migration;
 mod cluster_monitoring;
 mod cluster_slot_reassignment;
 mod maxclients;
+mod program;
 mod protected_mode;
 mod replicas;
 mod sentinel;

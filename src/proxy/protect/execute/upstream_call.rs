@@ -572,6 +572,17 @@ mod tests {
         }
     }
 
+    /// Takes the steps of a try that precede [`UpstreamCall::send_and_wait`].
+    async fn dispatch(call: &mut UpstreamCall<'_>) -> (Connection, Box<Request<RequestBody>>) {
+        let upstream = &call.config.upstream;
+        let checkout = upstream.checkout(Freshness::New, ConnectionPurpose::Protected);
+        let connection = checkout.await.unwrap();
+
+        let request = call.build_request().unwrap();
+        assert!(call.guard.dispatch());
+        (connection, request)
+    }
+
     async fn accept(fixture: &Fixture) -> UnixStream {
         let (peer, _address) = fixture.upstream.accept().await.unwrap();
         peer
@@ -661,11 +672,7 @@ mod tests {
         let guard = registered(&fixture).await;
         let mut call = call(&fixture, &guard, Vec::new());
 
-        let upstream = &fixture.context.config.upstream;
-        let checkout = upstream.checkout(Freshness::New, ConnectionPurpose::Protected);
-        let connection = checkout.await.unwrap();
-        let request = call.build_request().unwrap();
-        assert!(guard.dispatch());
+        let (connection, request) = dispatch(&mut call).await;
 
         // The runtime has one thread, so the request is queued and cancelled before the
         // connection's task can run.
@@ -730,11 +737,7 @@ mod tests {
         let guard = registered(&fixture).await;
         let mut call = call(&fixture, &guard, Vec::new());
 
-        let upstream = &fixture.context.config.upstream;
-        let checkout = upstream.checkout(Freshness::New, ConnectionPurpose::Protected);
-        let connection = checkout.await.unwrap();
-        let request = call.build_request().unwrap();
-        assert!(guard.dispatch());
+        let (connection, request) = dispatch(&mut call).await;
 
         // After this, a write to the Unix socket fails at once.
         let peer = accept(&fixture).await.into_std().unwrap();

@@ -1,17 +1,11 @@
 //! Tests `redis+sentinel://`: primary discovery and failover.
 
-use std::{
-    fs,
-    net::TcpStream,
-    process::{Command, Stdio},
-};
-
-use super::{tls::start_tls_sentinel, *};
+use super::{program::Program, tls::start_tls_sentinel, *};
 use crate::support::{
     example_api::KillOnDrop,
     page::Page,
     port::ReservedPort,
-    redis_topology::{Sentinels, wait_for},
+    redis_topology::Sentinels,
     upstream::refused_port,
 };
 
@@ -160,26 +154,15 @@ struct DeadSentinel {
 impl DeadSentinel {
     fn start() -> Self {
         let (dir, port) = (tempfile::tempdir().unwrap(), ReservedPort::new());
-        let file = dir.path().join("haproxy.cfg");
         let config = format!(
             "global\nmaxconn 100\n\
              listen sentinel\ntimeout connect 5s\nbind {}\nserver dead 127.0.0.1:{}\n",
             port.address,
             refused_port()
         );
-        fs::write(&file, config).unwrap();
-
-        let haproxy = Command::new("haproxy")
-            .args(["-q", "-db", "-f"])
-            .arg(file)
-            .stdin(Stdio::null())
-            .spawn()
-            .expect("cannot run haproxy");
-        let haproxy = KillOnDrop(haproxy);
-        wait_for("HAProxy", || TcpStream::connect(port.address).ok());
 
         Self {
-            _haproxy: haproxy,
+            _haproxy: Program::HaProxy.start(dir.path(), &config, port.address),
             port,
         }
     }

@@ -1,27 +1,17 @@
 //! A Redis without TLS, behind a proxy that ends TLS for it.
 
-use std::{
-    fs,
-    net::TcpStream,
-    process::{Command, Stdio},
-};
+use std::fs;
 
 use super::{
     maxclients::{expect_refusals_until, fill, raise_limit},
+    program::Program,
     *,
 };
 use crate::support::{
     client::{Client, parallel},
     example_api::KillOnDrop,
     port::ReservedPort,
-    redis_topology::wait_for,
 };
-
-#[derive(Clone, Copy)]
-enum Program {
-    Stunnel,
-    HaProxy,
-}
 
 const PROGRAMS: [Program; 2] = [Program::Stunnel, Program::HaProxy];
 
@@ -39,39 +29,20 @@ impl TlsProxy {
         fs::write(authority.path("server.pem"), pem.concat()).unwrap();
 
         let (listen, target) = (port.address, redis.address().tcp());
-        let (name, flags, config) = match program {
-            Program::Stunnel => (
-                "stunnel4",
-                &[][..],
-                format!(
-                    "foreground = quiet\nsyslog = no\n\
-                     [redis]\naccept = {listen}\nconnect = {target}\ncert = server.pem\n"
-                ),
+        let config = match program {
+            Program::Stunnel => format!(
+                "foreground = quiet\nsyslog = no\n\
+                 [redis]\naccept = {listen}\nconnect = {target}\ncert = server.pem\n"
             ),
-            Program::HaProxy => (
-                "haproxy",
-                &["-q", "-db", "-f"][..],
-                format!(
-                    "global\nmaxconn 100\n\
-                     listen redis\nretries 0\nbind {listen} ssl crt server.pem\n\
-                     server redis {target}\n"
-                ),
+            Program::HaProxy => format!(
+                "global\nmaxconn 100\n\
+                 listen redis\nretries 0\nbind {listen} ssl crt server.pem\n\
+                 server redis {target}\n"
             ),
         };
-        fs::write(authority.path("proxy.conf"), config).unwrap();
-
-        let process = Command::new(name)
-            .args(flags)
-            .arg("proxy.conf")
-            .current_dir(authority.path(""))
-            .stdin(Stdio::null())
-            .spawn()
-            .unwrap_or_else(|error| panic!("cannot run {name}: {error}"));
-        let process = KillOnDrop(process);
-        wait_for("the TLS proxy", || TcpStream::connect(listen).ok());
 
         Self {
-            _process: process,
+            _process: program.start(authority.path("").as_ref(), &config, listen),
             port,
             authority,
         }
