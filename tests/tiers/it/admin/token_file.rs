@@ -68,7 +68,7 @@ fn starter_config_generates_a_token_that_can_be_rotated() {
 
     fs::remove_file(builder.dir().join("oncegate.token")).unwrap();
     proxy.sighup();
-    proxy.wait_log_text("reloaded");
+    proxy.wait_event("reloaded");
     assert_ne!(generated_token(&proxy), first);
     assert_eq!(admin_status(&proxy, &first), 401);
 }

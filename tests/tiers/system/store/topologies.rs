@@ -296,8 +296,9 @@ async fn nodes_that_redirect_to_each_other_are_not_unreachable() {
     let migrate = ["CLUSTER", "SETSLOT", &slot, "MIGRATING", &cluster.id(1)];
     assert_eq!(cluster.nodes[0].command(&migrate), "+OK\r\n");
 
-    // On a busy machine, a read can also fail in other ways.
+    // On a busy machine, a read can also time out, or find that a connection is not ready.
     poll_until(async || match store.read(&mine.id).await {
+        Err(error @ StoreError::Unreachable(_)) => panic!("{error:?}"),
         Err(StoreError::Refused(refusal)) => refusal.message.contains("MOVED").then_some(()),
         Ok(_) | Err(_) => None,
     })
