@@ -14,3 +14,10 @@ mod store_flood;
 mod unread_responses;
 mod unread_uploads;
 mod waiting_duplicates;
+
+/// The resident memory that an attack may add to `limits.body_memory`, in a test that frees many
+/// large bodies. The allocator keeps those resident for a while, which can add 60 MiB whatever the
+/// budget. The attack's bodies must be larger together, so that the test can fail.
+///
+/// `docs/reference/limits.md` allows 128 MiB. The other 32 MiB are for the idle process.
+const ALLOCATOR_ALLOWANCE_MIB: u64 = 96;

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use super::ALLOCATOR_ALLOWANCE_MIB;
 use crate::support::{
     backend::Backend,
     bystander::Bystander,
@@ -60,9 +61,14 @@ fn stall_first(proxy: &Proxy) -> Vec<Client> {
     clients
 }
 
-/// Runs `attack`, which returns its open connections. Resident memory may reach 1.5 times the
-/// budget. With a smaller budget than the default, the idle process is not counted.
+/// Like [`survive_within`], where resident memory may reach 1.5 times the budget.
 fn survive<T>(budget_mib: u64, attack: impl FnOnce(&Proxy) -> T) {
+    survive_within(budget_mib, budget_mib * 3 / 2, attack);
+}
+
+/// Runs `attack`, which returns its open connections. Resident memory must stay below `limit_mib`.
+/// With a smaller budget than the default, the idle process is not counted.
+fn survive_within<T>(budget_mib: u64, limit_mib: u64, attack: impl FnOnce(&Proxy) -> T) {
     let upstream = Upstream::start(Script::on_request(|exchange| {
         exchange.execute();
         let length = if exchange.request.target.ends_with("?large") {
@@ -102,7 +108,7 @@ fn survive<T>(budget_mib: u64, attack: impl FnOnce(&Proxy) -> T) {
 
     let peak = (proxy.peak_memory() - idle) / MIB;
     println!("peak memory: {peak} MiB with a budget of {budget_mib} MiB");
-    assert!(peak < budget_mib * 3 / 2, "{peak} MiB");
+    assert!(peak < limit_mib, "{peak} MiB");
     drop(connections);
     proxy.wait_until("body memory is released", || body_memory(&proxy) == 0.0);
     assert_eq!(
@@ -125,8 +131,8 @@ fn uploads_of_the_default_maximum_are_shed() {
 
 #[test]
 fn chunked_uploads_are_shed() {
-    survive(64, |proxy| {
-        stall(proxy, &upload().chunked(), 512, 256 << 10)
+    survive_within(64, 64 + ALLOCATOR_ALLOWANCE_MIB, |proxy| {
+        stall(proxy, &upload().chunked(), 1024, 256 << 10)
     });
 }
 

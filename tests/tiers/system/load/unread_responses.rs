@@ -5,6 +5,7 @@ use std::io::Write;
 use flate2::{Compression, write::GzEncoder};
 use h2::{Reason, RecvStream};
 
+use super::ALLOCATOR_ALLOWANCE_MIB;
 use crate::support::{
     backend::Backend,
     bystander::Bystander,
@@ -192,23 +193,25 @@ fn stall_first_responses(proxy: &Proxy, length: usize, count: usize) -> Vec<Clie
     others
 }
 
-/// The allocator keeps freed bodies resident for a while. That can add 60 MiB to this attack,
-/// whatever the budget. `docs/reference/limits.md` allows the whole process 128 MiB more than the
-/// budget, and the responses of the attack are larger than that together.
 #[test]
 fn shed_first_response_is_replayed() {
-    survive_within(&Backend::redis(), 64, 64 + 96, |proxy| {
-        let clients = stall_first_responses(proxy, LARGE, 300);
-        assert_eq!(
-            proxy
-                .send(&request(&plain(LARGE), "unread"))
-                .assert_replayed(201)
-                .body
-                .len(),
-            LARGE
-        );
-        clients
-    });
+    survive_within(
+        &Backend::redis(),
+        64,
+        64 + ALLOCATOR_ALLOWANCE_MIB,
+        |proxy| {
+            let clients = stall_first_responses(proxy, LARGE, 300);
+            assert_eq!(
+                proxy
+                    .send(&request(&plain(LARGE), "unread"))
+                    .assert_replayed(201)
+                    .body
+                    .len(),
+                LARGE
+            );
+            clients
+        },
+    );
 }
 
 #[test]
