@@ -85,7 +85,9 @@ fn reject_several(behind: &[&Route], method: &Method, span: &Option<Span>, sink:
         "this route would take {method} requests from more than one route: {}",
         quoted_list(&names)
     );
-    let hint = "copy `host`, `ignore_case` and `when` from the route that you mean, move this \
-                route down in the file, or give the endpoint a route of its own";
+    // A route of its own hides the others from this check, but takes their requests too.
+    let hint = "copy `host`, `ignore_case` and `when` from the route that you mean, set `host` if \
+                that route has none, or move this route down in the file; give the endpoint a \
+                route of its own only if no other route ever gets a request for its path";
     sink.error(span.clone(), message).hint(hint);
 }

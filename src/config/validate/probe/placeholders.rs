@@ -173,7 +173,8 @@ const AMBIGUOUS_NAME: Problem = Problem {
 
 const NO_CLIENT_KEY: Problem = Problem {
     description: "requires a key that the client sends",
-    hint: "identical requests share a request hash; use `{stamp}`",
+    hint: "identical requests share a request hash; use `{stamp}`, or set `unknown = \"hold\"` on \
+           the route with `request-hash`",
 };
 
 const NO_STAMP: Problem = Problem {

@@ -242,7 +242,12 @@ fn defaults_are_behind_the_route_too_and_protect_only_their_own_methods() {
 
 #[test]
 fn route_must_not_take_requests_from_two_routes() {
-    let texts = ["POST requests", "`other`, `keyed`", "copy `host`"];
+    let texts = [
+        "POST requests",
+        "`other`, `keyed`",
+        "copy `host`",
+        "only if",
+    ];
     let refunds = "name = 'other'\npath = '/pay'\nwhen = ['query:refund']\nmode = 'off'";
 
     for mode in ["off", "shadow", "enforce"] {
@@ -253,11 +258,6 @@ fn route_must_not_take_requests_from_two_routes() {
     let any_case = keyless(&format!("{NO_KEY}\nignore_case = true"));
     assert_refused(&[keyed(""), any_case], &["`keyed`, `_defaults`"]);
 
-    // These follow the hint.
-    let on_one_host = keyless(&format!("{NO_KEY}\nhost = 'a.example'"));
-    assert_accepted(&[OTHER_HOST, &keyed(""), &on_one_host]);
-    assert_accepted(&[refunds, &keyed(""), &keyless(NO_KEY)]);
-
     // `keyed` hides `other`.
     assert_accepted(&[&keyed(""), OTHER_HOST, &keyless(NO_KEY)]);
 
@@ -265,6 +265,27 @@ fn route_must_not_take_requests_from_two_routes() {
     let deletions = "name = 'other'\npath = '/pay'\nmethods = ['DELETE']";
     let both_methods = keyless(NO_KEY).replace("'POST'", "'POST', 'DELETE'");
     assert_accepted(&[deletions, &keyed(""), &both_methods]);
+}
+
+#[test]
+fn each_documented_remedy_excludes_a_second_route() {
+    let new = keyless(NO_KEY);
+
+    let on_one_host = keyless(&format!("{NO_KEY}\nhost = 'a.example'"));
+    assert_accepted(&[OTHER_HOST, &keyed(""), &on_one_host]);
+
+    let refunds = "name = 'other'\npath = '/pay'\nwhen = ['query:refund']";
+    assert_accepted(&[refunds, &keyed(""), &new]);
+
+    let dry_runs = "name = 'other'\npath = '/{*rest}'\nwhen = ['query:dry=1']";
+    assert_refused(&[dry_runs, &new], &["`other`, `_defaults`"]);
+    let no_dry_run = keyless("when = ['!header:Idempotency-Key', '!query:dry']");
+    assert_accepted(&[dry_runs, &no_dry_run]);
+
+    // Assume that no tenant is called `pay`.
+    let tenants = "name = 'other'\npath = '/{tenant}'\nhost = 'other.example'";
+    assert_refused(&[tenants, &new], &["`other`, `_defaults`"]);
+    assert_accepted(&[tenants, &keyed(""), &new]);
 }
 
 #[test]
