@@ -227,14 +227,10 @@ function showResults({ executed, viewHash }, resolved, failures, nextRow) {
   }
 }
 
-// Tab stops at every failure. It would otherwise go from the list to "Select all", which the next
-// press of Space would tick.
 function failureItem(record, message) {
   const link = element("a", { href: recordUrl(record) }, untrusted(displayName(record)));
   return element("li", {}, element("strong", {}, link), ": ", ...withCode(message));
 }
-
-const failureWithoutRecord = (message) => element("li", { tabindex: 0 }, message);
 
 function normalizedReferences(record) {
   return referenceValues(record).map((value) => value.trim().toLowerCase());
@@ -349,7 +345,7 @@ dialog.addEventListener("submit", async (event) => {
 
   // The rows change all at once as the dialog closes, so that none moves under the pointer later.
   const { replacements, readError } = await readReplacements(changed, pending);
-  failures.push(...[warning, readError].filter(Boolean).map(failureWithoutRecord));
+  for (const text of [warning, readError].filter(Boolean)) failures.push(element("li", {}, text));
 
   setBusy(false);
   dialog.close();
@@ -365,5 +361,14 @@ dialog.addEventListener("input", updateForm);
 byId("failures").addEventListener("keydown", (event) => {
   // Space would scroll the failures out of sight.
   if (event.key === " ") event.preventDefault();
+
+  // Tab would go on to "Select all", and an operator who presses Space next would select every row.
+  const list = byId("failures");
+  const lastStop = [list, ...list.querySelectorAll("a")].at(-1);
+  const [firstRecord] = listedRecords();
+  if (event.key === "Tab" && !event.shiftKey && event.target === lastStop && firstRecord) {
+    event.preventDefault();
+    focusRow(firstRecord);
+  }
 });
 byId("cancel").addEventListener("click", () => dialog.close());

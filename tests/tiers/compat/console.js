@@ -298,33 +298,41 @@ const scenarios = {
     const page = await open(browser);
     await signIn(page);
     await listView(page, "All", 40);
-    const failure = page.locator("#failures li");
+    const list = page.locator("#failures");
+    const failure = list.locator("li");
+    const link = failure.getByRole("link", { name: "order-25" });
 
     // The operator presses Space once too often, and then the keys that would select the next row.
-    const expectHarmlessKeys = async (tabStop) => {
-      await expectFocus(page.locator("#failures"));
+    const expectHarmlessKeys = async (start, tabStop) => {
+      await expectFocus(start);
       await pressSpaceAndExpectInView(failure);
       await press(page, "Tab");
       await pressSpaceAndExpectInView(failure);
       await expectNoSelection(page);
       await expectFocus(tabStop);
-      await expectAccessible(page);
     };
 
     // This failure has no record, because the verdict itself succeeds.
     await page.route(/\/records\/\w+$/, (route) => route.abort(), { times: 1 });
     await chooseInToolbar(page, "executed", "order-30");
     await confirmVerdict(page);
-    await expectHarmlessKeys(failure.filter({ hasText: "Cannot list the changed records" }));
+    await waitForText(page, "Cannot list the changed records");
+    await expectHarmlessKeys(list, rowOf(page, "order-1"));
 
     await page.route(/\/resolve$/, (route) => route.abort(), { times: 1 });
     await chooseInToolbar(page, "not executed", "order-25");
     await confirmVerdict(page);
-    await expectHarmlessKeys(failure.getByRole("link", { name: "order-25" }));
+    await expectHarmlessKeys(list, link);
+    await expectAccessible(page);
     await screenshot(page, "failure-link");
 
     await press(page, "Enter");
     await page.locator("#details").getByText("order-25").waitFor();
+    await press(page, "Escape");
+    await expectHarmlessKeys(link, rowOf(page, "order-1"));
+
+    await press(page, "Shift+Tab");
+    await expectFocus(page.getByLabel("Select all"));
   },
 
   async changedToServerError(browser) {

@@ -2,10 +2,7 @@
 
 use super::{program::Program, tls::start_tls_sentinel, *};
 use crate::support::{
-    example_api::KillOnDrop,
-    page::Page,
-    port::ReservedPort,
-    redis_topology::Sentinels,
+    example_api::KillOnDrop, page::Page, port::ReservedPort, redis_topology::Sentinels,
     upstream::refused_port,
 };
 
