@@ -59,3 +59,40 @@ impl RouteTable {
             .collect()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::routes::samples;
+
+    /// Returns a route for POST, given its path and its conditions. `text` is also its name.
+    fn route(text: &str) -> Route {
+        let mut words = text.split(' ');
+        let mut route = samples::route(text, words.next().unwrap(), &[Method::POST]);
+        route.matcher.when = words.map(|word| word.parse().unwrap()).collect();
+        route
+    }
+
+    #[test]
+    fn routes_behind_are_those_that_no_earlier_route_hides() {
+        const NEW: &str = "/a !query:key";
+
+        for (routes, expected) in [
+            (&[NEW][..], &["_defaults"][..]),
+            (&["/a", "/{*rest}", NEW], &["/a"]),
+            (&["/b", "/{*rest}", NEW], &["/{*rest}"]),
+            (&["/a query:x", "/a", NEW], &["/a"]),
+            (&[NEW, "/a query:x", "/a"], &["/a query:x", "/a"]),
+            (&[NEW, "/a query:key", "/a"], &["/a"]),
+            (&["/a !query:key !query:x", NEW], &["_defaults"]),
+        ] {
+            let table = samples::table(routes.iter().copied().map(route).collect());
+            let new = table.all().find(|route| &*route.name.0 == NEW).unwrap();
+
+            let behind = table.routes_behind(new, &Method::POST);
+
+            let names: Vec<_> = behind.iter().map(|route| &*route.name.0).collect();
+            assert_eq!(names, expected, "{routes:?}");
+        }
+    }
+}
