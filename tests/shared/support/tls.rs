@@ -1,7 +1,7 @@
 //! Test certificates and blocking TLS sockets for clients and servers.
 
 use std::{
-    io,
+    io::{self, Read, Write},
     net::{Shutdown, TcpStream},
     path::PathBuf,
     sync::Arc,
@@ -176,6 +176,15 @@ impl TlsClient {
         Self::build(ca, Some((signer, file)), rustls::ALL_VERSIONS)
     }
 
+    /// Creates a client that presents `{file}.crt`, issued by `ca`, with only one TLS version.
+    pub fn with_client_cert_and_version(
+        ca: &TestCa,
+        file: &str,
+        version: &'static SupportedProtocolVersion,
+    ) -> Self {
+        Self::build(ca, Some((ca, file)), &[version])
+    }
+
     fn build(
         ca: &TestCa,
         client_cert: Option<(&TestCa, &str)>,
@@ -201,6 +210,12 @@ impl TlsClient {
     /// Sets the protocols offered through ALPN.
     pub fn alpn(mut self, protocols_offered: &[&str]) -> Self {
         self.config.alpn_protocols = protocols(protocols_offered);
+        self
+    }
+
+    /// Offers early data (0-RTT) whenever a session ticket allows it.
+    pub fn offer_early_data(mut self) -> Self {
+        self.config.enable_early_data = true;
         self
     }
 
@@ -244,6 +259,23 @@ impl TlsClient {
         let mut client = Client::from_socket(socket);
         client.send(&Req::get("/").bytes());
         client.try_response_to("GET").is_some()
+    }
+
+    /// Sends `GET /` on a new connection, and returns its TLS state after the response. By then the
+    /// client has any session tickets, which TLS 1.3 sends after the handshake.
+    pub fn session_after_request(&self, address: &Address) -> ClientConnection {
+        let tcp = TcpStream::connect_timeout(&address.tcp(), DEADLINE).unwrap();
+        tcp.set_read_timeout(Some(DEADLINE)).unwrap();
+        let (config, name) = self.clone().into_parts();
+        let mut stream = StreamOwned::new(ClientConnection::new(config, name).unwrap(), tcp);
+
+        let request = Req::get("/").header("Connection", "close");
+        stream.write_all(&request.bytes()).unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        assert!(response.starts_with("HTTP/1.1 2"), "{response}");
+
+        stream.conn
     }
 
     /// Returns the leaf certificate that the server presents.

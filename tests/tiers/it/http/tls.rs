@@ -3,6 +3,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rcgen::{ExtendedKeyUsagePurpose, date_time_ymd};
+use rustls::HandshakeKind::{Full, Resumed};
 
 use crate::support::{
     client::{Client, HOST, Req},
@@ -244,6 +245,44 @@ fn client_auth_modes() {
         served(", client_ca = \"ca.crt\", client_auth = \"required\""),
         [false, true, true, false, false]
     );
+}
+
+#[test]
+fn sessions_are_resumed_only_without_client_auth() {
+    let ca = TestCa::new();
+    ca.issue_with("client", "client.test", |params| {
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+    });
+    let upstream = Upstream::payments();
+
+    // The first case shows that this client resumes a session if the server lets it.
+    for (extra_settings, second_handshake) in [
+        ("", Resumed),
+        (", client_ca = 'ca.crt', client_auth = 'optional'", Full),
+        (", client_ca = 'ca.crt', client_auth = 'required'", Full),
+    ] {
+        let proxy = tls_proxy(&ca, &upstream, extra_settings).start();
+
+        let handshakes = [&rustls::version::TLS12, &rustls::version::TLS13].map(|version| {
+            let client = TlsClient::with_client_cert_and_version(&ca, "client", version);
+            client.session_after_request(proxy.address());
+            let second = client.session_after_request(proxy.address());
+            second.handshake_kind().unwrap()
+        });
+        assert_eq!(handshakes, [second_handshake; 2], "{extra_settings}");
+    }
+}
+
+#[test]
+fn resumed_session_cannot_carry_early_data() {
+    let (ca, upstream) = (TestCa::new(), Upstream::payments());
+    let proxy = tls_proxy(&ca, &upstream, "").start();
+    let client = TlsClient::with_version(&ca, &rustls::version::TLS13).offer_early_data();
+
+    client.session_after_request(proxy.address());
+    let second = client.session_after_request(proxy.address());
+    assert_eq!(second.handshake_kind(), Some(Resumed));
+    assert!(!second.is_early_data_accepted());
 }
 
 #[test]
