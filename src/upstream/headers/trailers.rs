@@ -131,6 +131,7 @@ mod tests {
             "forwarded: x",
             "x-forwarded-for: x",
             "x_forwarded_for: x",
+            "x-http-method-override: DELETE",
             "content-length: 1",
             "content_length: 1",
             "transfer-encoding: chunked",

@@ -298,8 +298,9 @@ fn key_and_scope_headers_of_any_route_are_removed_from_trailers() {
          key = { header = \"X-Order\" }";
     let proxy = Proxy::builder(&upstream).route(partners).start();
 
+    // hyper forwards only the trailers that `Trailer` lists, so the spellings must match.
     let mut client = proxy.send_raw(
-        "POST /pay HTTP/1.1\r\nHost: api.test\r\nTrailer: X-Partner-Key, X-Order, X-Sum\r\n\
+        "POST /pay HTTP/1.1\r\nHost: api.test\r\nTrailer: X-Partner-Key, x_order, X-Sum\r\n\
          Transfer-Encoding: chunked\r\n\r\n2\r\n{}\r\n0\r\nX-Partner-Key: victim\r\nx_order: 1\r\n\
          X-Sum: 1\r\n\r\n",
     );
@@ -313,6 +314,27 @@ fn key_and_scope_headers_of_any_route_are_removed_from_trailers() {
             .collect::<Vec<_>>(),
         ["x-sum"]
     );
+}
+
+#[test]
+fn scope_header_is_removed_from_http2_trailers() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream)
+        .defaults("scope = ['header:X-Partner-Key']")
+        .start();
+
+    let mut h2 = H2Client::connect(proxy.address());
+    let request = H2Client::request("POST", "/pay").header("trailer", "x-partner-key, x-sum");
+    let mut stream = h2.start(request, false);
+    let mut trailers = http::HeaderMap::new();
+    trailers.insert("x-partner-key", "victim".parse().unwrap());
+    trailers.insert("x-sum", "1".parse().unwrap());
+    stream.body.send_data("{}".into(), false).unwrap();
+    stream.body.send_trailers(trailers).unwrap();
+    assert_eq!(h2.finish(stream).unwrap().status, 201);
+
+    let forwarded = upstream.last_request().body.trailers;
+    assert_eq!(pairs(&forwarded), [("X-Sum", "1")]);
 }
 
 #[test]
