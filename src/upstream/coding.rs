@@ -174,3 +174,18 @@ impl Read for ZstdDecoder {
         self.frame.read(buffer)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn measuring_stops_at_the_limit() {
+        // A decoder that went on would report that the second half is missing.
+        let bomb = include_bytes!("../../tests/fixtures/content_coding/1-gib-of-zeros.zst");
+        let first_half = Bytes::from_static(&bomb[..bomb.len() / 2]);
+
+        let error = Coding::Zstd.measure(first_half).await.unwrap_err();
+        assert_eq!(error.to_string(), "the decoded body exceeds 64 MiB");
+    }
+}

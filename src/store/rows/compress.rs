@@ -353,6 +353,21 @@ mod tests {
     }
 
     #[test]
+    fn valid_block_expands_to_at_most_64_kib() {
+        let compressed = encode(&completed(payments(20)));
+        let before_response = &compressed[..response_offset(&compressed)];
+
+        for (length, is_accepted) in [(64 << 10, true), ((64 << 10) + 1, false)] {
+            let block = lz4_flex::block::compress(&vec![0; length]);
+            let length_field = u32::try_from(length).unwrap().to_be_bytes();
+            let forged = [before_response, &block, &length_field].concat();
+
+            let result = decompress(&ID, &forged.into());
+            assert_eq!(result.is_ok(), is_accepted, "{length}");
+        }
+    }
+
+    #[test]
     fn claim_that_is_marked_as_compressed_is_rejected() {
         let mut claim = codec::encode(&ID, &record(State::Claimed));
         Encoding::Compressed.set(&mut claim);

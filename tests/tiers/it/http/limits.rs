@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use crate::support::{
     client::{Req, parallel},
     h2_client::H2Client,
+    h2_upstream::CANCEL,
     jwt::jwt,
     metrics::body_memory,
     proxy::Proxy,
@@ -121,6 +122,20 @@ fn header_timeout_closes_connection() {
 }
 
 #[test]
+fn trickling_does_not_extend_header_timeout() {
+    let proxy = Proxy::builder(&Upstream::payments())
+        .set("server", "header_timeout = \"1s\"")
+        .start();
+
+    let mut client = proxy.send_raw("GET / HTTP/1.1\r\nHost: api.test\r\nX-Endless: ");
+    proxy.wait_until("the connection is closed", || {
+        client.send(b"x");
+        !client.is_silent_for(Duration::from_millis(100))
+    });
+    client.expect_closed();
+}
+
+#[test]
 fn idle_timeout_closes_keep_alive_connection() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream)
@@ -147,6 +162,68 @@ fn idle_timeout_closes_keep_alive_connection() {
 
     latch.open();
     assert_eq!(client.response().status, 201);
+}
+
+/// The client's connection preface, including an empty SETTINGS frame (RFC 9113 §3.4).
+const H2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+
+#[test]
+fn idle_timeout_closes_h2_connection_before_and_after_a_request() {
+    let proxy = Proxy::builder(&Upstream::payments())
+        .set("server", "idle_timeout = \"1s\"")
+        .start();
+
+    let mut unused = proxy.send_raw(H2_PREFACE);
+    let mut used = H2Client::connect(proxy.address());
+    used.round_trip();
+
+    assert!(unused.read_to_end().1, "the connection should be closed");
+    proxy.wait_until("the used connection is closed", || used.is_going_away());
+}
+
+/// Returns an HTTP/2 frame (RFC 9113 §4.1).
+fn h2_frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+    let length = u32::try_from(payload.len()).unwrap().to_be_bytes();
+    [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
+}
+
+#[test]
+fn h2_streams_and_resets_are_limited() {
+    const HEADERS: u8 = 1;
+    const RST_STREAM: u8 = 3;
+    const END_HEADERS: u8 = 4;
+    // These are HPACK's codes for `:method: GET`, `:scheme: http` and `:path: /`.
+    const GET: &[u8] = b"\x82\x86\x84";
+    const MAX_CONCURRENT_STREAMS_200: &[u8] = &[0, 3, 0, 0, 0, 200];
+
+    let proxy = Proxy::builder(&Upstream::payments())
+        .set("server", "header_timeout = \"1h\"")
+        .set("server", "idle_timeout = \"1h\"")
+        .start();
+
+    let mut reset_by_client = Vec::new();
+    for stream in (1..).step_by(2).take(100) {
+        reset_by_client.extend(h2_frame(HEADERS, END_HEADERS, stream, GET));
+        reset_by_client.extend(h2_frame(RST_STREAM, 0, stream, &CANCEL.to_be_bytes()));
+    }
+
+    // The proxy must reset a stream whose request has no method.
+    let mut reset_by_proxy = Vec::new();
+    for stream in (1..).step_by(2).take(2000) {
+        reset_by_proxy.extend(h2_frame(HEADERS, END_HEADERS, stream, &GET[1..]));
+    }
+
+    for (name, flood) in [("client", reset_by_client), ("proxy", reset_by_proxy)] {
+        let mut client = proxy.send_raw(H2_PREFACE);
+        client.read_until(MAX_CONCURRENT_STREAMS_200);
+
+        client.send(&flood);
+        let (_, is_closed) = client.read_to_end();
+        assert!(
+            is_closed,
+            "resets by the {name} should close the connection"
+        );
+    }
 }
 
 #[test]
