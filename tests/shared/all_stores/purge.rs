@@ -88,6 +88,8 @@ fn purge_by_filter(backend: &Backend) {
         json!(fields),
         json!([true, "_defaults", "4xx,5xx", 2, "flood"])
     );
+    let peer = audit["peer"].as_str().unwrap();
+    assert!(peer.starts_with("127.0.0.1:"), "{audit}");
     send_all();
     assert_eq!(
         paths.map(|path| upstream.executions(path)),

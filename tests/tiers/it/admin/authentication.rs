@@ -39,6 +39,7 @@ fn other_endpoints_require_the_token() {
             Req::new("POST", path)
                 .auth(ADMIN_TOKEN)
                 .header("Authorization", "Bearer x"),
+            Req::new("POST", path).header("Cookie", &format!("token={ADMIN_TOKEN}")),
             Req::new("POST", &format!("{path}?token={ADMIN_TOKEN}")),
         ] {
             let response = request.send(proxy.admin());
@@ -123,6 +124,31 @@ fn token_can_be_read_from_a_file() {
             .status,
         401
     );
+}
+
+/// The console holds the token, so injected markup must neither run nor send it elsewhere.
+#[test]
+fn content_security_policy_forbids_other_origins_and_html_strings() {
+    let proxy = Proxy::builder(&Upstream::payments()).start();
+    let page = proxy.admin_get("/ui/");
+    let policy = page.header("Content-Security-Policy").unwrap();
+
+    // Browsers do not derive these directives from `default-src`.
+    let mut others: Vec<_> = policy.split("; ").collect();
+    for required in [
+        "base-uri 'none'",
+        "form-action 'none'",
+        "require-trusted-types-for 'script'",
+        "trusted-types 'none'",
+    ] {
+        assert!(others.contains(&required), "{required} in {policy}");
+        others.retain(|directive| *directive != required);
+    }
+
+    for directive in others {
+        let (_name, sources) = directive.split_once(' ').unwrap();
+        assert!(matches!(sources, "'self'" | "'none'"), "{directive}");
+    }
 }
 
 #[test]
