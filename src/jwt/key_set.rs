@@ -221,7 +221,7 @@ mod tests {
     use proptest::prelude::*;
     use serde_json::{Value, json};
 
-    use super::{KeySet, KeySetError};
+    use super::{KeySet, KeySetError, PS256};
 
     fn encode(bytes: impl AsRef<[u8]>) -> String {
         URL_SAFE_NO_PAD.encode(bytes)
@@ -288,6 +288,14 @@ mod tests {
         let keys = parse(&[&unusable[..], &usable].concat()).unwrap();
         assert_eq!(keys.count(), usable.len());
         assert_eq!(keys.skipped, unusable.len());
+    }
+
+    #[test]
+    fn key_that_declares_an_algorithm_allows_no_other() {
+        let rsa = json!({"kty": "RSA", "alg": "PS256", "n": encode([255; 256]), "e": "AQAB"});
+
+        let set = parse(&[rsa]).unwrap();
+        assert_eq!(set.keys[0].algorithms, [PS256]);
     }
 
     #[test]

@@ -670,6 +670,25 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn length_and_hop_by_hop_headers_are_not_stored() {
+        let fixture = Fixture::new(head()).await;
+        let upstream = async {
+            let (mut peer, _) = fixture.upstream.accept().await.unwrap();
+            peer.read_u8().await.unwrap();
+
+            let response = b"HTTP/1.1 201 Created\r\nContent-Length: 2\r\n\
+                Keep-Alive: timeout=5\r\nX-Sum: 5\r\n\r\nok";
+            peer.write_all(response).await.unwrap();
+            peer
+        };
+        let _open = tokio::join!(claim_and_execute(&fixture), upstream);
+
+        let StoredResponse { headers, .. } = stored_response(&fixture).await;
+        let names: Vec<_> = headers.iter().map(|(name, _)| name.as_str()).collect();
+        assert_eq!(names, ["x-sum"]);
+    }
+
+    #[tokio::test]
     async fn cookies_are_stored_neither_as_headers_nor_as_trailers() {
         let fixture = Fixture::new(head()).await;
         let (_body, mut peer) = begin_slow_response(&fixture, "Set-Cookie: session=1").await;

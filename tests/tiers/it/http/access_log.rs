@@ -213,6 +213,27 @@ fn request_id_revealing_the_key_is_omitted() {
 }
 
 #[test]
+fn request_id_revealing_a_key_in_the_query_is_omitted() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream)
+        .defaults("key.sources = ['query:key']")
+        .start();
+
+    for id in ["s3cret", "harmless"] {
+        proxy.send(
+            &Req::post("/pay?key=s3cret")
+                .auth("a")
+                .header("X-Request-Id", id),
+        );
+    }
+    access_lines(&proxy, 2);
+    assert_eq!(
+        (proxy.log_count("s3cret"), proxy.log_count("harmless")),
+        (0, 1)
+    );
+}
+
+#[test]
 fn request_or_trace_id_containing_the_key_is_omitted() {
     const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
     const UUID: &str = "4BF92F35-77B3-4DA6-A3CE-929D0E0E4736";

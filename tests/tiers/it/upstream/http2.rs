@@ -766,6 +766,19 @@ fn max_concurrent_streams_is_respected() {
 }
 
 #[test]
+fn protected_and_unprotected_requests_use_separate_connections() {
+    let upstream = FrameUpstream::start(|peer, stream| peer.pay(stream));
+    let proxy = proxy_builder(&upstream).start();
+
+    // This order is needed, because a protected request also avoids a connection that has been
+    // idle for a second.
+    proxy.send(&Req::pay("k1")).assert_executed(201);
+    proxy.send(&Req::get("/")).assert_unmarked(201);
+    proxy.send(&Req::get("/")).assert_unmarked(201);
+    assert_eq!((upstream.executions(), upstream.connections()), (3, 2));
+}
+
+#[test]
 fn concurrent_requests_share_a_connection() {
     let upstream = FrameUpstream::start(|peer, stream| peer.pay(stream));
     let proxy = proxy_builder(&upstream).start();
