@@ -196,10 +196,10 @@ fn busy() -> StoreError {
 }
 
 // These numbers stand for the record IDs and the claim tokens of the tests.
-const KEY: u8 = 1;
+pub(crate) const KEY: u8 = 1;
 const OTHER_KEY: u8 = 2;
-const TOKEN: u8 = 1;
-const OTHER_TOKEN: u8 = 2;
+pub(crate) const TOKEN: u8 = 1;
+pub(crate) const OTHER_TOKEN: u8 = 2;
 
 fn claim(key: u8, token: u8) -> Claim {
     let mut claim = samples::claim(token, &samples::policy());
@@ -696,7 +696,12 @@ const UNKNOWN: StateKind = StateKind::Unknown(UnknownReason::ResponseLost);
 
 /// Claims `key`, and stores an outcome whose response is so large that it needs a second read.
 /// Returns the state of the record.
-async fn store_large_outcome(store: &Store, key: u8, token: u8, kind: StateKind) -> State {
+pub(crate) async fn store_large_outcome(
+    store: &Store,
+    key: u8,
+    token: u8,
+    kind: StateKind,
+) -> State {
     let response = StoredResponse {
         status: Some(http::StatusCode::OK),
         headers: Vec::new(),
@@ -723,7 +728,7 @@ async fn store_large_outcome(store: &Store, key: u8, token: u8, kind: StateKind)
 }
 
 /// Deletes the record that [`TOKEN`] has written for [`KEY`], as an operator does.
-async fn release(store: &Store) {
+pub(crate) async fn release(store: &Store) {
     let old = claim(KEY, TOKEN);
     let any_state = Expect::AnyState(old.token);
     let released = store.swap(&old.id, any_state, &Write::Delete).await;

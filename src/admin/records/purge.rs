@@ -231,3 +231,32 @@ impl<'a> Purge<'a> {
         self.period.includes(summary, read_at)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use futures_util::poll;
+    use serde_json::json;
+
+    use super::*;
+    use crate::store::tests::{KEY, OTHER_TOKEN, TOKEN, release, store_large_outcome, stub};
+
+    #[tokio::test]
+    async fn record_that_replaces_the_selected_one_is_kept() {
+        let (store, _) = stub();
+        let id = RecordId([KEY; 32]);
+        store_large_outcome(&store, KEY, TOKEN, StateKind::Completed).await;
+
+        let request = json!({"status": ["200"], "reason": "a test"});
+        let request = serde_json::from_value(request).unwrap();
+        let purge = Purge::new(&request).unwrap();
+
+        // The stub delays its reply to the read of a large record.
+        let mut purging = Box::pin(purge.purge_if_selected(&store, &id));
+        assert!(poll!(&mut purging).is_pending());
+        release(&store).await;
+        store_large_outcome(&store, KEY, OTHER_TOKEN, StateKind::Completed).await;
+
+        assert!(purging.await.unwrap().is_none());
+        assert!(store.read(&id).await.unwrap().is_some());
+    }
+}
