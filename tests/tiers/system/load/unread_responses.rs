@@ -195,23 +195,20 @@ fn stall_first_responses(proxy: &Proxy, length: usize, count: usize) -> Vec<Clie
 
 #[test]
 fn shed_first_response_is_replayed() {
-    survive_within(
-        &Backend::redis(),
-        64,
-        64 + ALLOCATOR_ALLOWANCE_MIB,
-        |proxy| {
-            let clients = stall_first_responses(proxy, LARGE, 300);
-            assert_eq!(
-                proxy
-                    .send(&request(&plain(LARGE), "unread"))
-                    .assert_replayed(201)
-                    .body
-                    .len(),
-                LARGE
-            );
-            clients
-        },
-    );
+    let limit_mib = 64 + ALLOCATOR_ALLOWANCE_MIB;
+
+    survive_within(&Backend::redis(), 64, limit_mib, |proxy| {
+        let clients = stall_first_responses(proxy, LARGE, 300);
+        assert_eq!(
+            proxy
+                .send(&request(&plain(LARGE), "unread"))
+                .assert_replayed(201)
+                .body
+                .len(),
+            LARGE
+        );
+        clients
+    });
 }
 
 #[test]
