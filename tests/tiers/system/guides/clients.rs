@@ -236,6 +236,36 @@ fn clients_with_keys_stay_protected_while_a_route_without_keys_is_added() {
 }
 
 #[test]
+fn new_route_does_not_inherit_settings_that_lose_or_repeat_an_order() {
+    let page = Page::guide("without-keys");
+    let mut terminal = Terminal::with_own_oncegate();
+
+    // The starter file's lookup would refuse guests.
+    let defaults = "scope = ['header:Authorization']\nanonymous = 'share'\n\
+                    key.required = true\nunknown = 'retry'";
+    let file = terminal
+        .file(CONFIG_FILE)
+        .replace(r#"scope = ["forward-auth"]"#, defaults)
+        .replace("\nforward_auth", "\n# forward_auth");
+    terminal.write(CONFIG_FILE, &file);
+    terminal.run("oncegate reload --accept-config-change");
+
+    terminal.follow(&page.section(ALREADY_ENFORCING));
+    terminal.run("oncegate reload");
+    terminal.follow(&page.section("Enforce"));
+
+    let guest = r#"curl -si http://127.0.0.1:8080/api/payments -d '{"amount": 1}'"#;
+    terminal.expect(guest, "HTTP/1.1 201 Created");
+    terminal.expect(guest, "HTTP/1.1 201 Created");
+    terminal.expect_payments(2);
+
+    let lost = payment("alice", r#"A-1", "drop_response": "yes"#, "");
+    terminal.expect(&lost, "HTTP/1.1 502 Bad Gateway");
+    terminal.expect(&lost, "HTTP/1.1 409 Conflict");
+    terminal.expect_payments(3);
+}
+
+#[test]
 fn printed_check_finds_a_wrong_condition_before_any_reload() {
     let when = r#"when = ["!header:Idempotency-Key"]"#;
 
@@ -266,9 +296,11 @@ fn printed_check_finds_a_wrong_condition_before_any_reload() {
 fn add_form_route(terminal: &mut Terminal, path: &str) {
     let settings = [
         r#"mode = "shadow""#,
+        r#"unknown = "hold""#,
         r#"when = ["!header:Idempotency-Key"]"#,
     ];
-    let instruction = format!("`{}`", settings.join("` and `"));
+    let [mode, unknown, when] = settings;
+    let instruction = format!("`{mode}`, `{unknown}` and `{when}`");
     assert!(Page::guide("html-forms").text.contains(&instruction));
 
     let file = terminal.file(CONFIG_FILE);
