@@ -20,16 +20,12 @@ pub(super) fn key_parameter(location: Location, name: &str, policy: &Policy) -> 
         schema["pattern"] = json!(format!("^(?:{})$", pattern.source()));
     }
 
-    let mut description = format!(
+    let description = format!(
         "Use a new random value for each operation and the same value for its retries. The \
          operation is executed at most once, and retries receive the original response. Retained \
          for {}.",
         humanize::duration(policy.retention),
     );
-    let has_other_sources = rules.sources.len() > 1;
-    if !rules.required && !has_other_sources {
-        description += " Without it, every request is executed.";
-    }
 
     json!({
         "name": name,

@@ -334,4 +334,5 @@ fn openapi_describes_the_key_as_optional() {
     let parameter = &document["paths"]["/pay"]["post"]["parameters"][0];
     assert_eq!(parameter["name"], "Idempotency-Key");
     assert_eq!(parameter["required"], false);
+    assert!(!output.stdout.contains("every request is executed"));
 }
