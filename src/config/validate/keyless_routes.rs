@@ -52,7 +52,8 @@ fn check_keys(
     let name = &behind.name;
     if sources.contains(&&KeySource::RequestHash) {
         let message = format!("route `{name}` already protects these requests with `request-hash`");
-        let hint = "a retry could execute again if this route took them over; remove this route";
+        let hint = "a retry could execute again if its route changed; of these two routes, remove \
+                    the one that you added last";
         sink.error(span.clone(), message).hint(hint);
         return;
     }

@@ -211,7 +211,7 @@ fn route_must_exclude_every_key_of_the_route_behind_it() {
             "'header:Idempotency-Key', 'json:/id'",
             &["`json:/id`", "cannot be used there"],
         ),
-        ("'request-hash'", &["already protects"]),
+        ("'request-hash'", &["already protects", "added last"]),
     ] {
         let sources = format!("key.sources = [{sources}]");
         let texts = [texts, &["route `keyed`"]].concat();
