@@ -240,7 +240,8 @@ fn new_route_does_not_inherit_settings_that_lose_or_repeat_an_order() {
     let page = Page::guide("without-keys");
     let mut terminal = Terminal::with_own_oncegate();
 
-    // The starter file's lookup would refuse guests.
+    // `[defaults]` gets the settings that the new route must override. It also gets another scope,
+    // because `forward-auth` would refuse guests.
     let defaults = "scope = ['header:Authorization']\nanonymous = 'share'\n\
                     key.required = true\nunknown = 'retry'";
     let file = terminal
@@ -259,6 +260,7 @@ fn new_route_does_not_inherit_settings_that_lose_or_repeat_an_order() {
     terminal.expect(guest, "HTTP/1.1 201 Created");
     terminal.expect_payments(2);
 
+    // The order's ID adds the member with which the example API drops its response.
     let lost = payment("alice", r#"A-1", "drop_response": "yes"#, "");
     terminal.expect(&lost, "HTTP/1.1 502 Bad Gateway");
     terminal.expect(&lost, "HTTP/1.1 409 Conflict");
