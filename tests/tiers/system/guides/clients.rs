@@ -235,30 +235,39 @@ fn clients_with_keys_stay_protected_while_a_route_without_keys_is_added() {
     terminal.expect_payments(4);
 }
 
+/// Puts `settings` in place of `forward-auth` in `[defaults]`, which would refuse guests.
+fn change_defaults(terminal: &mut Terminal, settings: &str) {
+    let file = terminal
+        .file(CONFIG_FILE)
+        .replace(r#"scope = ["forward-auth"]"#, settings)
+        .replace("\nforward_auth", "\n# forward_auth");
+    terminal.write(CONFIG_FILE, &file);
+    terminal.run("oncegate reload --accept-config-change");
+}
+
+/// Sends the same order as two guests, who have neither a key nor a credential.
+fn expect_a_payment_for_each_guest(terminal: &mut Terminal) {
+    let guest = r#"curl -si http://127.0.0.1:8080/api/payments -d '{"amount": 1}'"#;
+    terminal.expect(guest, "HTTP/1.1 201 Created");
+    terminal.expect(guest, "HTTP/1.1 201 Created");
+    terminal.expect_payments(2);
+}
+
 #[test]
 fn new_route_does_not_inherit_settings_that_lose_or_repeat_an_order() {
     let page = Page::guide("without-keys");
     let mut terminal = Terminal::with_own_oncegate();
-
-    // `[defaults]` gets the settings that the new route must override. It also gets another scope,
-    // because `forward-auth` would refuse guests.
-    let defaults = "scope = ['header:Authorization']\nanonymous = 'share'\n\
-                    key.required = true\nunknown = 'retry'";
-    let file = terminal
-        .file(CONFIG_FILE)
-        .replace(r#"scope = ["forward-auth"]"#, defaults)
-        .replace("\nforward_auth", "\n# forward_auth");
-    terminal.write(CONFIG_FILE, &file);
-    terminal.run("oncegate reload --accept-config-change");
+    change_defaults(
+        &mut terminal,
+        "scope = ['header:Authorization']\nanonymous = 'share'\n\
+         key.required = true\nunknown = 'retry'",
+    );
 
     terminal.follow(&page.section(ALREADY_ENFORCING));
     terminal.run("oncegate reload");
     terminal.follow(&page.section("Enforce"));
 
-    let guest = r#"curl -si http://127.0.0.1:8080/api/payments -d '{"amount": 1}'"#;
-    terminal.expect(guest, "HTTP/1.1 201 Created");
-    terminal.expect(guest, "HTTP/1.1 201 Created");
-    terminal.expect_payments(2);
+    expect_a_payment_for_each_guest(&mut terminal);
 
     // The order's ID adds the member with which the example API drops its response.
     let lost = payment("alice", r#"A-1", "drop_response": "yes"#, "");
@@ -298,11 +307,12 @@ fn printed_check_finds_a_wrong_condition_before_any_reload() {
 fn add_form_route(terminal: &mut Terminal, path: &str) {
     let settings = [
         r#"mode = "shadow""#,
+        r#"anonymous = "reject""#,
         r#"unknown = "hold""#,
         r#"when = ["!header:Idempotency-Key"]"#,
     ];
-    let [mode, unknown, when] = settings;
-    let instruction = format!("`{mode}`, `{unknown}` and `{when}`");
+    let [mode, anonymous, unknown, when] = settings;
+    let instruction = format!("`{mode}`, `{anonymous}`, `{unknown}` and `{when}`");
     assert!(Page::guide("html-forms").text.contains(&instruction));
 
     let file = terminal.file(CONFIG_FILE);
@@ -312,7 +322,6 @@ fn add_form_route(terminal: &mut Terminal, path: &str) {
         CONFIG_FILE,
         &format!("{file}[[route]]\n{route}{settings}\n"),
     );
-    reload(terminal);
 }
 
 #[test]
@@ -322,6 +331,7 @@ fn clients_with_keys_stay_protected_while_a_form_is_added_on_their_path() {
     let earlier_retry = payment("alice", "earlier", "-H 'Idempotency-Key: earlier'");
 
     add_form_route(&mut terminal, "/api/payments");
+    reload(&mut terminal);
     terminal.expect(&earlier_retry, "Idempotency-Status: replayed");
 
     terminal.follow(&Page::guide("html-forms").section("Enforce"));
@@ -334,12 +344,28 @@ fn clients_with_keys_stay_protected_while_a_form_is_added_on_their_path() {
 }
 
 #[test]
+fn guests_do_not_share_an_added_form() {
+    let mut terminal = Terminal::with_own_oncegate();
+    change_defaults(
+        &mut terminal,
+        "scope = ['header:Authorization']\nanonymous = 'share'",
+    );
+
+    add_form_route(&mut terminal, "/api/payments");
+    terminal.run("oncegate reload");
+    terminal.follow(&Page::guide("html-forms").section("Enforce"));
+
+    expect_a_payment_for_each_guest(&mut terminal);
+}
+
+#[test]
 fn clients_with_keys_stay_protected_while_a_form_is_added() {
     let page = Page::guide("html-forms").replace("pay_3", "pay_…");
     let mut terminal = Terminal::open();
     terminal.follow(&Page::guide("webhooks").section("Set up an example"));
 
     add_form_route(&mut terminal, "/checkout/preview/");
+    reload(&mut terminal);
 
     let titles = ["Make a trial", "Enforce", "Check that it works"];
     for (step, title) in titles.into_iter().enumerate() {
