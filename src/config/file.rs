@@ -101,7 +101,8 @@ pub(super) struct Server {
     pub(super) tls: ServerTls,
     /// Networks, such as `"10.0.0.0/8"`, whose peers may set `Forwarded`, `X-Forwarded-*` and
     /// `trusted-header:NAME` headers. Peers on a Unix socket are always trusted. oncegate removes
-    /// these headers from all other requests.
+    /// these headers from all other requests. If it removes a forwarding header from a peer with a
+    /// loopback or other non-public address, the upstream sees the client as `192.88.99.0`.
     #[schemars(transform = allow_string)]
     pub(super) trusted_proxies: List<IpNet>,
     /// Maximum number of open client connections. Further connections wait to be accepted.
@@ -190,7 +191,8 @@ pub(super) struct Upstream {
     /// `upstream` sends the host in `url`.
     #[schemars(extend("default" = "preserve"))]
     pub(super) host: Located<HostPolicy>,
-    /// Forwarding headers to add: `x-forwarded`, `forwarded`, `both` or `none`.
+    /// Forwarding headers to add: `x-forwarded`, `forwarded`, `both` or `none`. The address
+    /// `192.88.99.0`, for a peer outside `server.trusted_proxies`, is written even with `none`.
     #[schemars(extend("default" = "x-forwarded"))]
     pub(super) forwarded: Located<ForwardedStyle>,
 }

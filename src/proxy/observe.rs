@@ -11,6 +11,7 @@ pub(crate) mod tally;
 
 use std::{
     collections::{BTreeMap, HashMap},
+    net::IpAddr,
     sync::Arc,
 };
 
@@ -27,8 +28,12 @@ pub(super) use self::route::RouteObservations;
 use self::{
     duplicates::{RecentExecutions, Started},
     running::RunningCalls,
+    tally::Tally,
 };
-use super::{ConfigSnapshot, request::RequestContext};
+use super::{
+    ConfigSnapshot,
+    request::{RequestContext, is_trusted},
+};
 use crate::{
     fault::Cause,
     telemetry::{
@@ -46,6 +51,14 @@ pub(crate) struct Observations {
     pub(crate) calls: RunningCalls,
     unmatched: Mutex<UnmatchedPaths>,
     bypassed: Mutex<DayCount>,
+    untrusted_proxy: Mutex<Option<UntrustedProxy>>,
+}
+
+/// The latest peer whose client the upstream saw as the placeholder address.
+#[derive(Clone, Copy)]
+struct UntrustedProxy {
+    address: IpAddr,
+    seen_at: WallMillis,
 }
 
 /// What [`Observations::record_execution`] needs to know about a request.
@@ -151,6 +164,22 @@ impl Observations {
 
     pub(crate) fn bypassed_in_last_day(&self, now: WallMillis) -> u64 {
         self.bypassed.lock().total(now)
+    }
+
+    pub(super) fn record_untrusted_proxy(&self, address: IpAddr) {
+        let seen_at = timestamp::now();
+        *self.untrusted_proxy.lock() = Some(UntrustedProxy { address, seen_at });
+    }
+
+    /// Returns the latest untrusted proxy, unless it is no longer recent or `config` now trusts it.
+    pub(crate) fn untrusted_proxy(
+        &self,
+        config: &ConfigSnapshot,
+        now: WallMillis,
+    ) -> Option<IpAddr> {
+        let UntrustedProxy { address, seen_at } = (*self.untrusted_proxy.lock())?;
+
+        (Tally::covers(seen_at, now) && !is_trusted(config, Some(address))).then_some(address)
     }
 
     pub(crate) fn busiest_unmatched(&self) -> BTreeMap<String, u64> {

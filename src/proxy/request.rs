@@ -18,7 +18,10 @@ use http::{HeaderName, Request, StatusCode, Uri, Version, header, request::Parts
 use http_body_util::BodyExt;
 use oncegate_core::{
     idempotency::{
-        CancelHeader, Overload, RequestHead, message::request::remove_headers, policy::KeyRules,
+        CancelHeader, Overload, RequestHead,
+        identity::caller::{PeerTrust, strip_untrusted_headers},
+        message::request::remove_headers,
+        policy::KeyRules,
     },
     routes::Route,
 };
@@ -32,7 +35,7 @@ use super::{
 };
 use crate::upstream::{
     LastAddress,
-    headers::{self, ClientHop, RequestKind, RewriteError},
+    headers::{self, ClientHop, Placeholder, RequestKind, RewriteError},
 };
 
 /// The state that every stage of request handling needs.
@@ -60,6 +63,8 @@ pub(super) struct InboundHead {
     pub(super) validated: ValidatedHead,
     /// The client's address, or `None` on a Unix socket.
     peer: Option<IpAddr>,
+    /// Set if the peer seems to be a proxy that is missing from `server.trusted_proxies`.
+    placeholder: Option<Placeholder>,
     is_encrypted: bool,
     /// The request's route, if it has `key.forward = false` and so removes the idempotency key's
     /// headers from the outbound head. It is set after routing, when `self` is already in an `Arc`.
@@ -76,11 +81,18 @@ impl RequestContext {
         mut parts: Parts,
         validated: ValidatedHead,
     ) -> Self {
+        let mut placeholder = None;
         if let Some(header) = parts.headers.keys().find(|name| needs_trust(name))
             && let Some(peer) = client.peer()
             && !is_trusted(&config, Some(peer))
         {
             warn_about_untrusted_peer(&config, peer, header);
+
+            // This must see the headers before any of them is removed.
+            placeholder = Placeholder::for_untrusted(peer, &parts.headers);
+            if placeholder.is_some() {
+                proxy.observations.record_untrusted_proxy(peer);
+            }
 
             // The caller tag must not cover a host that the upstream is not told. A lookup or a
             // probe would ask one tenant, and its answer would be applied to the record of another.
@@ -88,12 +100,14 @@ impl RequestContext {
                 matches!(name.as_str(), "forwarded" | "x-forwarded-host")
             });
         }
+        remove_spoofed_headers(&config, &*client, &mut parts);
 
         let cancel = CancelHeader::take(&mut parts.headers);
         let inbound = Arc::new(InboundHead {
             parts,
             validated,
             peer: client.peer(),
+            placeholder,
             is_encrypted: client.is_encrypted(),
             key_removing_route: OnceLock::new(),
             has_accepted_lookup: AtomicBool::new(false),
@@ -148,9 +162,9 @@ impl RequestContext {
             return self.outbound_head(kind);
         };
 
-        let (mut placeholder, ()) = Request::new(()).into_parts();
-        placeholder.version = inbound.parts.version;
-        let head = mem::replace(&mut inbound.parts, placeholder);
+        let (mut empty, ()) = Request::new(()).into_parts();
+        empty.version = inbound.parts.version;
+        let head = mem::replace(&mut inbound.parts, empty);
 
         self.inbound
             .rewrite_for_upstream(&self.proxy, &self.config, head, kind)
@@ -208,7 +222,11 @@ impl InboundHead {
             version: self.parts.version,
         };
 
-        let mut outbound = headers::rewrite_request(head, &hop, kind, config.upstream.settings())?;
+        let settings = config.upstream.settings();
+        let mut outbound = headers::rewrite_request(head, &hop, kind, settings)?;
+        if let Some(placeholder) = self.placeholder {
+            placeholder.write(&mut outbound.headers, &hop, settings.forwarded)?;
+        }
         if let Some(route) = self.key_removing_route.get() {
             key_forwarding::remove_key(&mut outbound.headers, &route.policy);
         }
@@ -255,6 +273,27 @@ pub(super) fn is_trusted(config: &ConfigSnapshot, peer: Option<IpAddr>) -> bool 
 
     let networks = &config.settings.trusted_proxies;
     networks.iter().any(|network| network.contains(&address))
+}
+
+/// Removes spoofed values of the headers that a scope lists as `trusted-header:NAME`. They identify
+/// the caller, so only a trusted proxy may set them. This applies on every route, because the
+/// upstream may trust them too.
+fn remove_spoofed_headers(
+    config: &ConfigSnapshot,
+    client: &dyn ClientConnection,
+    request: &mut Parts,
+) {
+    let trusted_headers = &config.settings.trusted_headers;
+    if trusted_headers.is_empty() {
+        return;
+    }
+
+    let peer = if is_trusted(config, client.peer()) {
+        PeerTrust::Trusted
+    } else {
+        PeerTrust::Untrusted
+    };
+    strip_untrusted_headers(&mut request.headers, trusted_headers, peer);
 }
 
 /// Warns once that an untrusted peer's forwarding header, such as `X-Forwarded-Proto`, is dropped.

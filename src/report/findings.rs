@@ -1,6 +1,6 @@
 //! Derives the one list of findings, which decides both the colors and `oncegate report --check`.
 
-use std::{cmp::Reverse, collections::BTreeSet, sync::Arc, time::Duration};
+use std::{cmp::Reverse, collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
 
 use oncegate_core::{
     idempotency::{
@@ -66,6 +66,7 @@ pub(super) enum Kind<'a> {
     StoreNotDurable(String),
     AllOff(AllOff),
     UnparsableRequests(u64),
+    UntrustedProxy(IpAddr),
 
     Risk(Risk),
     ShadowDuplicates {
@@ -97,6 +98,8 @@ impl Kind<'_> {
                 (*count > 0).then_some(Error)
             }
             Self::Unresolved(count) => (*count > 0).then_some(Warning),
+            // Any client on a private network can cause this, so it must not fail the check.
+            Self::UntrustedProxy(_) => Some(Warning),
             // A stranger can cause each of these, so none may fail the check.
             Self::UnparsableRequests(count)
             | Self::SuspectedDuplicates(count)
@@ -189,6 +192,8 @@ impl Instance<'_> {
         if proxy.metrics.has_last_reload_failed() {
             kinds.push(Kind::ReloadFailed);
         }
+        let untrusted_proxy = proxy.observations.untrusted_proxy(config, self.now);
+        kinds.extend(untrusted_proxy.map(Kind::UntrustedProxy));
         kinds.extend(config.routes.all_off().map(Kind::AllOff));
         kinds.extend([
             Kind::unresolved(&self.checks),

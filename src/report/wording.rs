@@ -31,7 +31,7 @@ use crate::{
     },
     runtime::descriptors,
     telemetry::timestamp,
-    upstream::CheckAnswer,
+    upstream::{CheckAnswer, headers::PLACEHOLDER_ADDRESS},
 };
 
 impl Finding<'_> {
@@ -161,6 +161,10 @@ impl Kind<'_> {
             Self::UnparsableRequests(count) => {
                 requests(count, "could not be parsed, and did not reach the API")
             }
+            Self::UntrustedProxy(peer) => format!(
+                "{peer} sent forwarding headers but is not trusted, so the API saw its clients as \
+                 {PLACEHOLDER_ADDRESS}"
+            ),
 
             Self::Risk(risk) => risk.to_string(),
             Self::ShadowDuplicates { count, .. } => {
@@ -221,6 +225,10 @@ impl Kind<'_> {
             Self::AllOff(cause) => cause.remedy(),
             Self::UnparsableRequests(_) => {
                 "the log has the causes and clients (docs/reference/http.md#unparsable-requests)"
+            }
+            Self::UntrustedProxy(_) => {
+                "only if that peer is your proxy, add it to `server.trusted_proxies` \
+                 (docs/troubleshooting.md#every-client-has-the-same-address)"
             }
 
             Self::Risk(risk) => risk.remedy(),

@@ -11,6 +11,7 @@
 
 pub(super) mod forwarded;
 pub(super) mod framing;
+mod placeholder;
 pub(super) mod trailers;
 
 use std::{borrow::Cow, mem, net::IpAddr, num::IntErrorKind};
@@ -29,6 +30,7 @@ use oncegate_core::idempotency::{
 use self::trailers::TrailerFilter;
 pub(crate) use self::{
     forwarded::{CDN_LOOP, Pseudonym, is_forwarding},
+    placeholder::{PLACEHOLDER_ADDRESS, Placeholder},
     trailers::exclude_from_trailers,
 };
 use super::{HostPolicy, Settings};
@@ -222,7 +224,7 @@ fn upgrade_header(
 ///   `OPTIONS`.
 /// - `Host` follows [`Settings::host`].
 /// - Hop-by-hop headers and `Idempotency-Record-Id` are removed, and `CDN-Loop` and the forwarding
-///   headers are added.
+///   headers are added. `Connection` cannot remove [every header](forwarded::survives_nomination).
 /// - Nonstandard headers that [may set the body's length](may_set_body_length) are removed.
 /// - `Max-Forwards` is decremented for `OPTIONS`.
 ///
@@ -299,7 +301,7 @@ fn must_remove_from_request(
         header::EXPECT | header::TRAILER if kind == RequestKind::Protected => true,
         _ => {
             is_hop_by_hop(name)
-                || nominated.contains(name)
+                || (nominated.contains(name) && !forwarded::survives_nomination(name))
                 || is_record_id(name)
                 || may_set_body_length(name)
                 || forwarded::is_spoofed(name, hop)

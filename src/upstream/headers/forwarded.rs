@@ -16,7 +16,7 @@ use crate::upstream::ForwardedStyle;
 
 pub(crate) const CDN_LOOP: &str = "cdn-loop";
 
-const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+pub(super) const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 
@@ -64,6 +64,16 @@ pub(crate) fn is_forwarding(name: &HeaderName) -> bool {
 /// Returns whether `name` is a forwarding header that the peer of `hop` may not set.
 pub(super) fn is_spoofed(name: &HeaderName, hop: &ClientHop<'_>) -> bool {
     is_forwarding(name) && (!hop.trusted || name.as_str().contains('_'))
+}
+
+/// Returns whether the request header `name` is kept even if `Connection` lists it. These are the
+/// forwarding headers, and names for the client's address such as `X-Client-IP`.
+///
+/// HAProxy passes on a client's `Connection`. The client could otherwise remove the address that
+/// HAProxy has added, and look local to the upstream. Keeping a header gives an untrusted peer
+/// nothing, because [`is_spoofed`] still applies.
+pub(super) fn survives_nomination(name: &HeaderName) -> bool {
+    is_forwarding(name) || name.as_str().ends_with("-ip")
 }
 
 /// Adds this hop to `CDN-Loop`, and to the forwarding headers that `style` requires.
@@ -163,7 +173,7 @@ fn append_member(
 }
 
 /// Returns the `Forwarded` element for this hop (RFC 7239 §4).
-fn forwarded_element(hop: &ClientHop<'_>) -> String {
+pub(super) fn forwarded_element(hop: &ClientHop<'_>) -> String {
     let client = match hop.peer.map(|peer| peer.to_canonical()) {
         Some(IpAddr::V4(address)) => address.to_string(),
         Some(IpAddr::V6(address)) => format!("\"[{address}]\""),

@@ -463,7 +463,7 @@ fn trusted_forwarding_headers_are_preserved_and_only_forwarded_is_extended() {
 }
 
 #[test]
-fn nominated_forwarding_header_is_replaced() {
+fn nominated_forwarding_header_is_kept_only_from_a_trusted_peer() {
     let mut lines = vec!["connection: x-forwarded-for, cdn-loop", "cdn-loop: other"];
     lines.extend(FORWARDING_HEADERS);
 
@@ -471,8 +471,14 @@ fn nominated_forwarding_header_is_replaced() {
         .rewrite(&lines)
         .headers;
 
-    assert_eq!(sent["x-forwarded-for"], "192.0.2.1");
+    assert_eq!(sent["x-forwarded-for"], "198.51.100.1");
     assert_eq!(sent["cdn-loop"], "proxy");
+
+    let sent = Case::untrusted(ForwardedStyle::XForwarded)
+        .rewrite(&lines)
+        .headers;
+
+    assert_eq!(sent["x-forwarded-for"], "192.0.2.1");
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! HTTP proxying: parsing, headers, streaming, TLS, timeouts and limits.
 
 mod access_log;
+mod client_address;
 mod cors;
 mod error_page;
 mod framing;

@@ -172,7 +172,7 @@ fn probe_carries_only_credentials_and_forwarding_headers() {
     };
 
     let forwarding = [
-        ("X-Forwarded-For", "127.0.0.1"),
+        ("X-Forwarded-For", "192.88.99.0"),
         ("X-Forwarded-Host", "api.test"),
         ("X-Forwarded-Proto", "http"),
     ];

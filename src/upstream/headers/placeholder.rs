@@ -1,0 +1,150 @@
+//! Gives the upstream a placeholder address for the clients of an untrusted proxy.
+//!
+//! Such a proxy's forwarding headers are removed, so its clients' addresses are unknown. If the
+//! proxy's own address took their place, the upstream could take every client for a local one.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use http::{HeaderMap, HeaderName, header};
+
+use super::{
+    ClientHop, RewriteError,
+    forwarded::{X_FORWARDED_FOR, forwarded_element},
+    header_value, list,
+};
+use crate::upstream::ForwardedStyle;
+
+/// An address from the retired anycast range of 6to4 (RFC 7526). It belongs to no client, and
+/// frameworks treat it as public. Some would treat `unknown`, `0.0.0.0` or a missing address as
+/// local or private.
+pub(crate) const PLACEHOLDER_ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 88, 99, 0);
+
+/// The limit keeps a list of short entries from growing into a header that the upstream refuses.
+const MAX_ENTRIES: usize = 16;
+
+const X_REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
+
+/// The headers of one request in which [`PLACEHOLDER_ADDRESS`] is written.
+///
+/// The upstream may read any header that its proxy sends, and falls back to the address of the
+/// connection if that header is missing. Each received header therefore gets the placeholder.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Placeholder {
+    /// The length of `X-Forwarded-For`. An upstream that counts its proxies, as Werkzeug's
+    /// `ProxyFix` does, ignores a shorter list than it expects.
+    entries: usize,
+    has_real_ip: bool,
+    has_forwarded: bool,
+}
+
+impl Placeholder {
+    /// Returns the placeholder for an untrusted `peer` that has sent forwarding headers in
+    /// `received`. A public peer gets none: it does not look local, and must not be able to hide.
+    pub(crate) fn for_untrusted(peer: IpAddr, received: &HeaderMap) -> Option<Self> {
+        if is_public(peer) {
+            return None;
+        }
+
+        let entries = list(received, X_FORWARDED_FOR).take(MAX_ENTRIES).count();
+        Some(Self {
+            entries: entries.max(1),
+            has_real_ip: received.contains_key(X_REAL_IP),
+            has_forwarded: received.contains_key(header::FORWARDED),
+        })
+    }
+
+    /// Replaces the peer's address in `headers`, which [`super::rewrite_request`] has produced for
+    /// `hop` and `style`.
+    ///
+    /// # Errors
+    /// Fails if there are too many headers or the authority is invalid.
+    pub(crate) fn write(
+        self,
+        headers: &mut HeaderMap,
+        hop: &ClientHop<'_>,
+        style: ForwardedStyle,
+    ) -> Result<(), RewriteError> {
+        let address = PLACEHOLDER_ADDRESS.to_string();
+
+        let entries = vec![address.as_str(); self.entries].join(", ");
+        headers.try_insert(X_FORWARDED_FOR, header_value(entries.into())?)?;
+
+        if self.has_forwarded || headers.contains_key(header::FORWARDED) {
+            let element = match style {
+                // An upstream that finds `Forwarded` may ignore `X-Forwarded-Host` and
+                // `X-Forwarded-Proto`, so the element repeats them.
+                ForwardedStyle::XForwarded | ForwardedStyle::Forwarded | ForwardedStyle::Both => {
+                    let peer = Some(PLACEHOLDER_ADDRESS.into());
+                    forwarded_element(&ClientHop { peer, ..*hop })
+                }
+                ForwardedStyle::None => format!("for={address}"),
+            };
+            headers.try_insert(header::FORWARDED, header_value(element.into())?)?;
+        }
+
+        if self.has_real_ip {
+            headers.try_insert(X_REAL_IP, header_value(address.into())?)?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether a client on the Internet can have `address`, according to IANA's registries of
+/// special-purpose addresses (RFC 6890). `IpAddr::is_global` is not stable.
+fn is_public(address: IpAddr) -> bool {
+    match address.to_canonical() {
+        IpAddr::V4(address) => match address.octets() {
+            // These are "this network", loopback and link-local addresses.
+            [0 | 127, ..] | [169, 254, ..] => false,
+            // These are private networks (RFC 1918) and carrier-grade NAT (RFC 6598).
+            [10, ..] | [172, 16..=31, ..] | [192, 168, ..] | [100, 64..=127, ..] => false,
+            // These are for protocols, documentation and benchmarks.
+            [192, 0, 0 | 2, _] | [198, 51, 100, _] | [203, 0, 113, _] | [198, 18 | 19, ..] => false,
+            // These are multicast and reserved addresses. Some clusters give the latter to pods.
+            [224..=255, ..] => false,
+            _ => true,
+        },
+        IpAddr::V6(address) => match address.segments() {
+            // These are for documentation and benchmarks.
+            [0x2001, 0xdb8, ..] | [0x3fff, 0..=0xfff, ..] | [0x2001, 2, 0, ..] => false,
+            // These are global unicast, and public IPv4 clients behind a translator (RFC 6052).
+            [0x2000..=0x3fff, ..] | [0x64, 0xff9b, 0, 0, 0, 0, _, _] => true,
+            // The rest includes loopback, link-local and unique local addresses.
+            _ => false,
+        },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn gets_placeholder(peer: &str) -> bool {
+        Placeholder::for_untrusted(peer.parse().unwrap(), &HeaderMap::new()).is_some()
+    }
+
+    #[test]
+    fn non_public_peer_gets_the_placeholder() {
+        let peers = "0.0.0.1 127.0.0.1 127.0.0.6 169.254.1.2 10.0.0.7 172.16.0.1 172.31.255.255 \
+                     192.168.1.1 100.64.0.0 100.127.255.255 192.0.0.2 192.0.2.1 198.51.100.1 \
+                     203.0.113.1 198.18.0.1 198.19.255.255 240.0.0.1 \
+                     ::1 fe80::1 fc00::1 fd12::1 fec0::1 2001:db8::1 3fff::1 2001:2::1 \
+                     64:ff9b:1::1 ::ffff:127.0.0.1 ::ffff:10.0.0.7";
+
+        for peer in peers.split_whitespace() {
+            assert!(gets_placeholder(peer), "{peer}");
+        }
+    }
+
+    #[test]
+    fn public_peer_keeps_its_address() {
+        let peers = "1.0.0.0 9.255.255.255 11.0.0.0 100.63.255.255 100.128.0.0 126.255.255.255 \
+                     128.0.0.0 169.253.0.1 172.15.255.255 172.32.0.0 192.0.1.1 192.169.0.0 \
+                     198.17.255.255 198.20.0.0 223.255.255.255 \
+                     2001:db9::1 2002:b00::1 2a00::1 64:ff9b::11.0.0.1 ::ffff:11.0.0.1";
+
+        for peer in peers.split_whitespace() {
+            assert!(!gets_placeholder(peer), "{peer}");
+        }
+    }
+}
