@@ -31,8 +31,11 @@ use std::{
 use arc_swap::ArcSwap;
 use oncegate_core::{
     idempotency::{
-        ClaimRequest, HashKey, IdempotencyKey, RouteName, WallMillis,
-        identity::parts::{ComparedParts, PartsKey},
+        Caller, ClaimRequest, HashKey, IdempotencyKey, RouteName, WallMillis,
+        identity::{
+            other_headers::HeaderSelection,
+            parts::{ComparedParts, PartsKey},
+        },
     },
     routes::{Route, RouteTable},
 };
@@ -382,18 +385,33 @@ impl Proxy {
         self.config.store(Arc::new(config));
     }
 
+    fn other_headers<'a>(
+        &'a self,
+        route: &'a Route,
+        inbound: &'a InboundHead,
+        key: &'a IdempotencyKey,
+        caller: &'a Caller,
+    ) -> HeaderSelection<'a> {
+        HeaderSelection {
+            policy: &route.policy,
+            headers: &inbound.parts.headers,
+            key,
+            caller,
+            hash_key: &self.hash_key,
+        }
+    }
+
     /// Logs a checksum for each compared part of a request. At `info`, none is computed.
     fn log_parts(
         &self,
         route: &Route,
         inbound: &InboundHead,
-        key: &IdempotencyKey,
+        other_headers: HeaderSelection<'_>,
         claim: &ClaimRequest,
     ) {
         let parts = || ComparedParts {
-            policy: &route.policy,
             head: request_head(inbound),
-            key,
+            other_headers,
             id: claim.id,
             fingerprint: claim.fingerprint,
             caller: claim.caller,

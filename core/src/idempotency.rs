@@ -20,6 +20,7 @@ pub use self::{
         fingerprint::Fingerprint,
         key::IdempotencyKey,
         keyring::{HashKey, KeyId, Keyring, StoreKey},
+        other_headers::OtherHeaders,
         stamp::Stamp,
     },
     message::{FieldSource, Fields, Message, request::RequestHead},

@@ -2,6 +2,7 @@
 //! store.
 
 mod explanation;
+mod other_headers;
 mod policy_summary;
 mod request;
 

@@ -22,7 +22,10 @@ use super::{
 use crate::{
     answer::Answer,
     fault::Fault,
-    proxy::{cause, observe::route::FieldCount},
+    proxy::{
+        cause,
+        observe::route::{ChangedHeaders, FieldCount},
+    },
     runtime::{boot_time::BootTime, descriptors},
     store::checks::unresolved::UnknownCount,
     telemetry::metrics::RouteEvent,
@@ -74,6 +77,7 @@ pub(super) enum Kind<'a> {
         has_hashes: bool,
     },
     SuspectedDuplicates(u64),
+    ChangedHeader(ChangedHeaders),
     ReplayedOtherBody(u64),
     UndecidedRequests(u64),
     UnprotectedMethod(Vec<String>),
@@ -105,6 +109,7 @@ impl Kind<'_> {
             | Self::SuspectedDuplicates(count)
             | Self::ReplayedOtherBody(count)
             | Self::UndecidedRequests(count) => (*count > 0).then_some(Note),
+            Self::ChangedHeader(changed) => (changed.requests > 0).then_some(Note),
             Self::UnprotectedMethod(methods) => (!methods.is_empty()).then_some(Note),
             // A stranger can get doubtful responses, and must not fail the check with them.
             Self::ReferenceMissing(_, count) | Self::StampMissing(_, count) => {
@@ -218,6 +223,7 @@ impl Instance<'_> {
                 has_hashes: counts.shadow.repeated_hashes > 0,
             },
             Kind::SuspectedDuplicates(metrics.count(RouteEvent::SuspectedDuplicate)),
+            Kind::ChangedHeader(counts.changed_headers),
             Kind::ReplayedOtherBody(metrics.count(RouteEvent::ReplayedOtherBody)),
             Kind::UndecidedRequests(metrics.count(RouteEvent::Undecided)),
             Kind::UnprotectedMethod(counts.unprotected_methods.0),

@@ -25,7 +25,7 @@ use crate::{
     proxy::{
         cause::USED_UP_BY_LOOKUP,
         observe::{
-            route::{DUPLICATE_REMEDY, FieldCount},
+            route::{ChangedHeaders, DUPLICATE_REMEDY, FieldCount},
             tally::Tally,
         },
     },
@@ -174,6 +174,7 @@ impl Kind<'_> {
                 count,
                 "may have executed again with the same key, under another credential",
             ),
+            Self::ChangedHeader(changed) => changed_header_title(changed),
             Self::ReplayedOtherBody(count) => {
                 requests(count, "got a replay although the body differed")
             }
@@ -243,6 +244,11 @@ impl Kind<'_> {
                  (docs/guides/shadow-rollout.md)"
             }
             Self::SuspectedDuplicates(_) => DUPLICATE_REMEDY,
+            Self::ChangedHeader(_) => {
+                "if a client or hop changes such a header in each attempt, these were retries that \
+                 executed again, so list it in `caller_headers.exclude`; do not list one that \
+                 tells two operations apart (docs/reference/other-headers.md)"
+            }
             Self::ReplayedOtherBody(_) => {
                 "if these were other events with the same key, they were lost; look for them in \
                  the sender's log, and see docs/troubleshooting.md#webhook-events-are-missing"
@@ -273,6 +279,17 @@ impl Kind<'_> {
             },
         }
     }
+}
+
+fn changed_header_title(ChangedHeaders { requests, names }: &ChangedHeaders) -> String {
+    let requests = pluralize(requests, "request");
+    let headers = if names.0.is_empty() {
+        "a header that only the earlier one had".to_owned()
+    } else {
+        names.0.join(", ")
+    };
+
+    format!("{requests} without a key repeated an earlier one, except for {headers}")
 }
 
 /// Returns the words that follow the name of the fault's party.

@@ -310,9 +310,8 @@ fn has_matching_state(write: &Write) -> bool {
     match write {
         Write::Claim(record) | Write::Renew(record) => record.state == State::Claimed,
         Write::Complete(record) => matches!(record.state, State::Completed(_)),
-        Write::MarkUnknown(record) | Write::Restore(record) => {
-            matches!(record.state, State::Unknown { .. })
-        }
+        Write::MarkUnknown(record) => matches!(record.state, State::Unknown { .. }),
+        Write::Restore(record) => record.state != State::Claimed,
         Write::Delete => true,
     }
 }

@@ -201,6 +201,9 @@ pub struct CallerHeaders {
     /// Headers that are left out despite their name. Besides those in `caller_headers.exclude`,
     /// these are the headers that are already part of the fingerprint or carry the idempotency key.
     pub exclude: Vec<HeaderName>,
+    /// Only the headers in `caller_headers.exclude`. These are also left out of the
+    /// [other headers](super::identity::other_headers).
+    pub exempt: Vec<HeaderName>,
     /// Whether cookies are covered if the key source is `request-hash`, which uses the fingerprint
     /// as the key. Two users who send the same request then have the same key, and cookies may be
     /// all that tells them apart.

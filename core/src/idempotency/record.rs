@@ -19,8 +19,13 @@ use std::{sync::Arc, time::Duration};
 use http::StatusCode;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
-use self::{details::RequestDetails, response::StoredResponse};
-use super::identity::{caller::CallerTag, fingerprint::Fingerprint, stamp::Stamp};
+use self::{
+    details::{AttemptHeaders, RequestDetails},
+    response::StoredResponse,
+};
+use super::identity::{
+    caller::CallerTag, fingerprint::Fingerprint, other_headers::OtherHeaders, stamp::Stamp,
+};
 
 /// A time on the store's clock, measured from a store-specific starting point. Leases and retention
 /// expire by this clock only.
@@ -260,7 +265,7 @@ pub struct Record {
     pub started_at: WallMillis,
     /// The route that the request matched.
     pub route: RouteName,
-    /// Describes the request to an operator. `None` in shadow mode, and for most completed records.
+    /// Describes the request. `None` for most shadow records and completed records.
     pub details: Option<Arc<RequestDetails>>,
     /// The state of the operation.
     pub state: State,
@@ -337,6 +342,20 @@ impl Record {
         }
     }
 
+    /// Returns the hashes of the request's other headers. A record without them, or with those of
+    /// another attempt, matches every retry.
+    pub fn other_headers(&self) -> Option<&OtherHeaders> {
+        let stored = self.details.as_ref()?.other_headers.as_ref()?;
+        (stored.token == self.token).then_some(&stored.hashes)
+    }
+
+    /// Stores `hashes` as the other headers of this record's attempt.
+    pub(super) fn set_other_headers(&mut self, hashes: OtherHeaders) {
+        let token = self.token;
+        let details = Arc::make_mut(self.details.get_or_insert_default());
+        details.other_headers = Some(AttemptHeaders { token, hashes });
+    }
+
     /// Returns a copy marked unknown with [`UnknownReason::LeaseExpired`], whatever its state was.
     #[must_use]
     pub fn with_lease_expired(&self) -> Self {
@@ -371,12 +390,18 @@ impl Record {
             .as_deref()
             .and_then(RequestDetails::after_completion);
 
-        Self {
+        let mut resolved = Self {
             token,
             details,
             state: State::Completed(response),
             ..self.clone()
+        };
+
+        // The response answers the same attempt, so it must not reach anyone else either.
+        if let Some(hashes) = self.other_headers() {
+            resolved.set_other_headers(*hashes);
         }
+        resolved
     }
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use http::{HeaderName, Method, StatusCode, header};
 
 use super::{
-    Fingerprint,
+    Fingerprint, OtherHeaders,
     identity::caller::{CallerTag, RecordId},
     policy::{
         BodyFormat, FingerprintRules, InFlight, KeyRules, Mode, OnStoreDown, OnUnknown, Policy,
@@ -81,13 +81,22 @@ pub fn claim_request(policy: &Policy) -> ClaimRequest {
         id: RecordId([7; 32]),
         fingerprint: Fingerprint([8; 32]),
         caller: CallerTag([9; 32]),
+        other_headers: None,
         route: RouteName::from("create-payment"),
         started_at: WallMillis(1_700_000_000_000),
         details: None,
         lease: policy.lease,
         retention: policy.retention,
         window: None,
+        upload_time: Duration::ZERO,
     }
+}
+
+/// Returns other headers that differ from those of any other `operation`.
+pub fn other_headers(operation: u8) -> OtherHeaders {
+    let mut hashes = OtherHeaders::default();
+    hashes.operation.values.fill(operation);
+    hashes
 }
 
 /// Returns a claim whose token repeats the byte `owner`.

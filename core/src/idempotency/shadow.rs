@@ -35,8 +35,8 @@ use super::{
 #[derive(Clone, Debug, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case", prefix = "would_")]
 pub enum ShadowDecision {
-    /// Execute the request, because its key is new or was released, or the route retries unknown
-    /// outcomes.
+    /// Execute the request, because it is a new operation, its key was released, or the route
+    /// retries unknown outcomes.
     Execute,
     /// Replay the first response.
     Replay {
@@ -53,7 +53,7 @@ impl ShadowDecision {
     /// Converts the result of [`on_existing`](super::protocol::decide::on_existing).
     pub fn from_decision(decision: &Decision) -> Self {
         match decision {
-            Decision::TakeOver(_) => Self::Execute,
+            Decision::TakeOver(_) | Decision::EndWindow(_) => Self::Execute,
             Decision::Wait | Decision::Reject(Rejection::InProgress { .. }) => Self::Block,
             Decision::Replay(stored) => Self::Replay {
                 first_status: stored.status,
@@ -259,7 +259,7 @@ mod tests {
             idle,
         };
 
-        let decision = on_existing(&policy, retry.caller, retry.fingerprint, &existing);
+        let decision = on_existing(&policy, &retry, &existing);
         ShadowDecision::from_decision(&decision)
     }
 

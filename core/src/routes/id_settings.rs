@@ -149,6 +149,7 @@ fn add_scope(rules: &mut Values, scope: &ScopeRules) {
             CallerHeaders {
                 include: _,
                 exclude: _,
+                exempt: _,
                 compares_cookies: _,
             },
     } = scope;

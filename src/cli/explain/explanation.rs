@@ -10,6 +10,7 @@ use oncegate_core::{
             fingerprint::{format_of, selects_operation},
             key::KeyError,
             key_lookup::{KeyLookup, find_key},
+            other_headers::HeaderSelection,
             stamp::Insertion,
         },
         message::{JsonPointer, Message},
@@ -21,6 +22,7 @@ use oncegate_core::{
 };
 
 use super::{
+    other_headers,
     policy_summary::{self, key_source, key_sources, list},
     request::ExplainRequest,
 };
@@ -181,14 +183,7 @@ impl<'s> Explainer<'s, '_> {
     }
 
     fn add_policy(&mut self) {
-        let lines = policy_summary::lines(&self.route.policy);
-        for (index, text) in lines.iter().enumerate() {
-            if index == 0 {
-                self.line("policy", text);
-            } else {
-                self.unlabelled_line(text);
-            }
-        }
+        self.lines("policy", &policy_summary::lines(&self.route.policy));
     }
 
     /// Returns the key if the request is protected, or would be in enforce mode.
@@ -249,6 +244,7 @@ impl<'s> Explainer<'s, '_> {
             self.unlabelled_line(note);
         }
         self.add_fingerprint();
+        self.add_other_headers(&key, &operation.caller);
         self.line("record ID", operation.record_id.to_string());
         if operation.intent == Intent::Cancel {
             self.line("cancel", CANCEL_NOTE);
@@ -369,6 +365,17 @@ impl<'s> Explainer<'s, '_> {
         self.unlabelled_line(format!("covers {inputs}"));
     }
 
+    fn add_other_headers(&mut self, key: &IdempotencyKey, caller: &Caller) {
+        let selection = HeaderSelection {
+            policy: &self.route.policy,
+            headers: &self.request.headers,
+            key,
+            caller,
+            hash_key: &self.settings.store.hash_key,
+        };
+        self.lines("headers", &other_headers::lines(selection));
+    }
+
     fn add_early_end(&mut self, early_end: EarlyEnd) {
         match early_end {
             EarlyEnd::Rejected(rejection) => {
@@ -392,6 +399,16 @@ impl<'s> Explainer<'s, '_> {
             "record ID",
             "pass the ID that the upstream reports with --identity ID",
         );
+    }
+
+    fn lines(&mut self, label: &str, lines: &[String]) {
+        for (index, text) in lines.iter().enumerate() {
+            if index == 0 {
+                self.line(label, text);
+            } else {
+                self.unlabelled_line(text);
+            }
+        }
     }
 
     fn unlabelled_line(&mut self, text: impl AsRef<str>) {
@@ -699,6 +716,7 @@ fn rejection_reason(rejection: &Rejection, policy: &Policy) -> String {
         | Rejection::KeyReused
         | Rejection::InProgress { .. }
         | Rejection::OutcomeUnknown { .. }
+        | Rejection::WindowEnded
         | Rejection::ResponseNotStored { .. }
         | Rejection::Cancelled
         | Rejection::StoreUnavailable

@@ -113,6 +113,7 @@ fn caller_lines(rules: &ScopeRules) -> Vec<String> {
             CallerHeaders {
                 include: _,
                 exclude: _,
+                exempt: _,
                 compares_cookies: _,
             },
     } = rules;

@@ -211,7 +211,8 @@ fn identifies_user(source: &ScopeSource) -> bool {
 /// The result lists only the exceptions to that rule.
 fn choose_caller_headers(rules: &Rules, key: &KeyRules) -> CallerHeaders {
     // Fingerprint headers and key headers are already compared as part of the request.
-    let mut exclude = distinct_values(&rules.caller_headers.exclude);
+    let exempt = distinct_values(&rules.caller_headers.exclude);
+    let mut exclude = exempt.clone();
     exclude.extend(distinct_values(&rules.fingerprint.headers));
     exclude.extend(key.headers().cloned());
 
@@ -226,6 +227,7 @@ fn choose_caller_headers(rules: &Rules, key: &KeyRules) -> CallerHeaders {
     CallerHeaders {
         include: distinct_values(&rules.caller_headers.include),
         exclude,
+        exempt,
         compares_cookies,
     }
 }

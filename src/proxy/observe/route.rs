@@ -8,8 +8,9 @@ use std::{
 use http::{HeaderMap, Method, StatusCode};
 use oncegate_core::{
     idempotency::{
-        RecordId, RequestDetails, RouteName,
+        Claim, RecordId, RequestDetails, RouteName,
         effect::Effect,
+        identity::other_headers::HeaderSelection,
         record::details::References,
         shadow::{FirstOutcome, LOG_TARGET, NOT_OBSERVED, ShadowDecision},
     },
@@ -50,9 +51,18 @@ pub(crate) struct RouteCounts {
     pub(crate) rejected: BTreeMap<ProblemType, u64>,
     pub(crate) key_like_headers: LatestNames,
     pub(crate) unprotected_methods: LatestNames,
+    pub(crate) changed_headers: ChangedHeaders,
     pub(crate) references: FieldCounts,
     pub(crate) stamps: FieldCounts,
     pub(crate) shadow: ShadowStats,
+}
+
+/// The requests without a key that executed only because a header differed from an earlier one's.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ChangedHeaders {
+    pub(crate) requests: u64,
+    /// This lacks a header that only the earlier request had, because its record has no names.
+    pub(crate) names: LatestNames,
 }
 
 impl RouteObservations {
@@ -70,6 +80,26 @@ impl RouteObservations {
 
     pub(super) fn record_unprotected_method(&self, method: &Method) {
         self.state.lock().unprotected_methods.add(method.as_str());
+    }
+
+    /// Counts a `claim` that is about to execute, if it has replaced another operation's record.
+    pub(crate) fn record_claim(&self, claim: &Claim, headers: HeaderSelection<'_>) {
+        let Some(previous) = &claim.previous else {
+            return;
+        };
+        if !claim.is_other_operation(previous) {
+            return;
+        }
+
+        let names = previous
+            .other_headers()
+            .map(|first| headers.changed_headers(first));
+
+        let changed = &mut self.state.lock().changed_headers;
+        changed.requests += 1;
+        for name in names.unwrap_or_default() {
+            changed.names.add(name.as_str());
+        }
     }
 
     pub(crate) fn record_executed(&self) {

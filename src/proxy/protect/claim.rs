@@ -90,7 +90,7 @@ impl ClaimGuard {
         &self.claim
     }
 
-    /// Writes the claim if the record is as `expect` says: absent, or unknown for a takeover.
+    /// Writes the claim if the record is as `expect` says: absent, or the one that it takes over.
     /// After a timeout, or if the store is busy, the write is resent with the same token.
     ///
     /// The result is the next input of the `Acquire` state machine: [`Event::Done`] if the claim is

@@ -238,7 +238,7 @@ impl Execution {
                     operation.route,
                     operation.key,
                     &operation.claim_request,
-                    operation.is_caller_verified,
+                    operation.caller.is_verified(),
                 ),
             },
             verification: probe::verification::prepare(operation, claim),

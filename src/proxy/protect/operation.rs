@@ -7,7 +7,7 @@ use http::{HeaderValue, Version};
 use oncegate_core::{
     idempotency::{
         Caller, ClaimRequest, IdempotencyKey, Intent, RecordId, Rejection, RequestDetails, Stamp,
-        identity::{echo::Echo, stamp::Insertion},
+        identity::{echo::Echo, other_headers::HeaderSelection, stamp::Insertion},
         record::{
             details::{Reference, References},
             reference,
@@ -42,6 +42,7 @@ pub(super) struct Operation<'a> {
     pub(super) context: &'a RequestContext,
     pub(super) route: &'a Arc<Route>,
     pub(super) key: &'a IdempotencyKey,
+    pub(super) caller: Caller,
     pub(super) intent: Intent,
     pub(super) claim_request: ClaimRequest,
     pub(super) body: Bytes,
@@ -57,7 +58,6 @@ pub(super) struct Operation<'a> {
     /// The edit that adds the stamp to the body, if the route has a `stamp` and this request can
     /// carry it. The stamp itself is in `claim_request.details`.
     pub(super) stamp_insertion: Option<Insertion>,
-    pub(super) is_caller_verified: bool,
 }
 
 impl<'a> Operation<'a> {
@@ -98,24 +98,28 @@ impl<'a> Operation<'a> {
             echo,
             stamp_insertion,
             probe_values,
+            upload_time,
         } = parsed;
 
         let stamped_field = policy.stamp.as_ref().filter(|_| stamp_insertion.is_some());
         let stamp = stamped_field.map(|field| Stamp::new(field, random_token().0));
 
+        let other_headers = proxy.other_headers(route, &context.inbound, key, caller);
         let caller_tag = caller.tag_for(key, &policy.scope, &context.inbound.parts.headers);
         let claim_request = ClaimRequest {
             id,
             fingerprint: fingerprint.keyed(&proxy.hash_key),
             caller: caller_tag.keyed(&proxy.hash_key),
+            other_headers: other_headers.hash(),
             route: route.name.clone(),
             started_at: timestamp::now(),
             details: Some(collect_details(context, route, references, stamp, access)),
             lease: policy.lease,
             retention: policy.retention,
             window: key.window(&policy.key),
+            upload_time,
         };
-        proxy.log_parts(route, &context.inbound, key, &claim_request);
+        proxy.log_parts(route, &context.inbound, other_headers, &claim_request);
 
         let body_hash = fingerprint_with_body.and_then(|fingerprint| {
             let hash = fingerprint.keyed(&proxy.hash_key);
@@ -126,6 +130,7 @@ impl<'a> Operation<'a> {
             context,
             route,
             key,
+            caller: caller.clone(),
             intent,
             claim_request,
             body,
@@ -133,12 +138,16 @@ impl<'a> Operation<'a> {
             body_hash,
             echo,
             stamp_insertion,
-            is_caller_verified: caller.is_verified(),
         })
     }
 
     pub(super) fn metrics(&self) -> &'a RouteMetrics {
         self.context.config.route_metrics(self.route)
+    }
+
+    pub(super) fn other_headers(&self) -> HeaderSelection<'_> {
+        let RequestContext { proxy, inbound, .. } = self.context;
+        proxy.other_headers(self.route, inbound, self.key, &self.caller)
     }
 
     /// Returns the hash of [`Self::echo`], which is stored with the response.
@@ -200,9 +209,12 @@ fn collect_details(
 
 #[cfg(test)]
 pub(super) mod tests {
-    use http::{header::AUTHORIZATION, request::Parts};
+    use http::{HeaderMap, header::AUTHORIZATION, request::Parts};
     use oncegate_core::idempotency::{
-        HashKey, StoreKey, message::JsonPointer, policy::BodyFormat, samples,
+        HashKey, StoreKey,
+        message::JsonPointer,
+        policy::{BodyFormat, ScopeRules},
+        samples,
     };
 
     use super::*;
@@ -217,7 +229,11 @@ pub(super) mod tests {
 
     /// Returns a request without a body for the record of [`samples::claim`].
     pub(in crate::proxy::protect) fn operation(fixture: &Fixture) -> Operation<'_> {
+        let (everyone, no_headers) = (ScopeRules::default(), HeaderMap::new());
+        let caller = Caller::identify(&everyone, &no_headers, "", &Default::default());
+
         Operation {
+            caller: caller.unwrap(),
             context: &fixture.context,
             probe_values: None,
             route: fixture.route(),
@@ -228,7 +244,6 @@ pub(super) mod tests {
             body_hash: None,
             echo: None,
             stamp_insertion: None,
-            is_caller_verified: false,
         }
     }
 

@@ -1,6 +1,6 @@
 //! Takes everything that a route needs from a protected request's body, so that it is parsed once.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use oncegate_core::{
@@ -28,6 +28,8 @@ pub(crate) struct ParsedBody {
     pub(super) echo: Option<Box<Echo>>,
     pub(super) stamp_insertion: Option<Insertion>,
     pub(super) probe_values: Option<ProbeValues>,
+    /// How long the body took to arrive, if it was read to find the route or the key.
+    pub(crate) upload_time: Duration,
 }
 
 impl ParsedBody {
@@ -98,6 +100,7 @@ impl ParsedBody {
                 .and_then(|pointer| Echo::from_fields(pointer, fields).map(Box::new)),
             stamp_insertion: insertion.and_then(Result::ok),
             probe_values: Some(ProbeValues::new(route, fields)).filter(ProbeValues::is_short),
+            upload_time: Duration::ZERO,
         }
     }
 }

@@ -230,6 +230,9 @@ impl Problem {
                 Self::outcome_unknown(&policy.unknown, &policy.key, *since)
                     .with_status(policy.conflict_status)
             }
+            Rejection::WindowEnded => Self::new(ProblemType::OutcomeUnknown, detail::WINDOW_ENDED)
+                .with_status(policy.conflict_status)
+                .with_idempotency_status(IdempotencyStatus::Unknown),
             Rejection::ResponseNotStored { original_status } => {
                 let detail = detail::response_not_stored(policy);
                 let member = original_status.map(|status| json!(status.as_u16()));

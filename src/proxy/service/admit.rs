@@ -10,7 +10,7 @@
 //!   rejects the request if one of those routes is enforcing and might protect or reject it, and
 //!   otherwise forwards it.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use oncegate_core::{
@@ -20,6 +20,7 @@ use oncegate_core::{
     },
     routes::Route,
 };
+use tokio::time::Instant;
 
 use crate::{
     proxy::{
@@ -137,9 +138,10 @@ async fn read_for_when(
     upload: &mut impl Upload,
     access: &mut AccessLog,
 ) -> Admitted {
+    let started = Instant::now();
     let read = operation::read_body(context, limit, upload, access).await;
     match read {
-        Ok(body) => admit_with_body(context, by_head, body, access).await,
+        Ok(body) => admit_with_body(context, by_head, body, started.elapsed(), access).await,
         // The route cannot be determined, and `by_head` is already the rejection that says so.
         Err(Rejection::RequestTooLarge { .. }) => by_head,
         Err(rejection) => by_head.reject(rejection),
@@ -163,6 +165,7 @@ async fn peek_for_when(
     }
 
     let timeout = context.config.settings.body_timeout;
+    let started = Instant::now();
     let peeked = match body::peek(upload, limit, timeout, &context.proxy.routing_memory).await {
         Ok(peeked) => peeked,
         Err(truncated) => return by_head.reject(truncated),
@@ -171,7 +174,7 @@ async fn peek_for_when(
     match peeked.end {
         PeekEnd::Whole => {
             access.request_bytes = Some(peeked.bytes.len());
-            admit_with_body(context, by_head, peeked.bytes, access).await
+            admit_with_body(context, by_head, peeked.bytes, started.elapsed(), access).await
         }
         // The route can never be determined for this body, which is what `by_head` says.
         PeekEnd::TooLarge => Admitted {
@@ -218,9 +221,10 @@ async fn read_for_key(
     access: &mut AccessLog,
 ) -> Admitted {
     let limit = by_head.route.policy.max_request_body;
+    let started = Instant::now();
     let read = operation::read_body(context, limit, upload, access).await;
     match read {
-        Ok(body) => admit_with_body(context, by_head, body, access).await,
+        Ok(body) => admit_with_body(context, by_head, body, started.elapsed(), access).await,
         Err(rejection) => by_head.reject(rejection),
     }
 }
@@ -229,6 +233,7 @@ async fn admit_with_body(
     context: &RequestContext,
     by_head: Admitted,
     body: Bytes,
+    upload_time: Duration,
     access: &mut AccessLog,
 ) -> Admitted {
     let config = Arc::clone(&context.config);
@@ -240,7 +245,8 @@ async fn admit_with_body(
         let routed = config.routes.admit(&head, Some(&fields));
 
         let (buffered, parsed) = if let Admission::Protect(key) = &routed.admission {
-            let parsed = ParsedBody::new(routed.route, &head, key, body.clone(), &fields);
+            let mut parsed = ParsedBody::new(routed.route, &head, key, body.clone(), &fields);
+            parsed.upload_time = upload_time;
             (None, Some(Box::new(parsed)))
         } else {
             (Some(body.clone()), None)

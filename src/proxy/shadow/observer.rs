@@ -1,28 +1,29 @@
 //! The task that predicts how enforcement would have handled one request on a shadow route.
 //!
 //! If the key has no shadow record yet, the prediction is to execute, and the task stores the
-//! request's outcome. Otherwise the existing record determines the prediction.
+//! request's outcome. The same applies if it replaces the record of another operation without a
+//! key. Otherwise the existing record determines the prediction.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use bytes::BytesMut;
 use oncegate_core::{
     idempotency::{
-        Admission, Caller, CancelHeader, Claim, ClaimRequest, Disposition, Expect, Fields,
-        Fingerprint, IdempotencyKey, Rejection, RequestHead, StoredRecord, SwapResult,
+        Admission, Caller, CancelHeader, Claim, ClaimRequest, Decision, Disposition, Expect,
+        Fields, Fingerprint, IdempotencyKey, Record, Rejection, RequestHead, StoredRecord,
+        SwapResult,
         protocol::decide,
         shadow::{self, ShadowDecision},
     },
     routes::Route,
 };
-use tokio::sync::oneshot;
+use tokio::{sync::oneshot, time::Instant};
 
 use super::{Forwarded, PendingRequest, upload::ObservedBody};
 use crate::{
     fault::{Cause, Fault},
     proxy::{
         ConfigSnapshot, Proxy,
-        observe::ObservedRequest,
         random::random_token,
         reply::problem::cause,
         request::{self, InboundHead},
@@ -38,12 +39,17 @@ const MAX_WRITE_TRIES: u32 = 3;
 /// All tries to write one claim may take this multiple of `store_timeout` together.
 const CLAIM_TIMEOUT_FACTOR: u32 = 4;
 
+/// How often a request that would wait for another operation reads that operation's record.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
 enum ClaimResult {
     /// The claim was written, so this task must store the outcome.
     Won,
     /// The key already has a record, which leads to this prediction. The task leaves that record
     /// unchanged, even if enforcement would take it over and the prediction is `Execute`.
     Repeated(ShadowDecision),
+    /// The record belongs to another operation without a key, and leads to this decision.
+    OtherOperation(Decision, Box<Record>),
 }
 
 pub(super) struct Observer {
@@ -66,9 +72,9 @@ impl Observer {
             Err(rejection) => Err(NoClaim::Rejected(rejection)),
         };
         let BuiltClaim {
-            claim,
-            observed,
-            is_request_hash,
+            mut claim,
+            key,
+            caller,
         } = match built {
             Ok(built) => built,
             Err(no_claim) => {
@@ -78,10 +84,13 @@ impl Observer {
         };
 
         let observations = self.config.observations(&self.route);
-        let time_limit = self.config.settings.store_timeout * CLAIM_TIMEOUT_FACTOR;
-        let claimed = tokio::time::timeout(time_limit, self.claim_record(&claim)).await;
-        let claimed = match claimed.unwrap_or(Err(Fault::StoreSlow)) {
-            Ok(claimed) => claimed,
+        let observed =
+            self.proxy
+                .observations
+                .prepare(&self.route, &key, &claim, caller.is_verified());
+
+        let refusal = match self.claim_in_turn(&mut claim).await {
+            Ok(refusal) => refusal,
             Err(fault) => {
                 let cause = fault.because("the store is unavailable or is not accepting new keys");
                 return observations.record_not_observed(&self.route, cause);
@@ -92,13 +101,17 @@ impl Observer {
         let forwarded = forwarded.await.unwrap_or(Forwarded::DROPPED);
         drop(call);
 
-        let prediction = match claimed {
-            ClaimResult::Won => {
+        let prediction = match refusal {
+            None => {
+                let headers = self
+                    .proxy
+                    .other_headers(&self.route, &self.inbound, &key, &caller);
+                observations.record_claim(&claim, headers);
                 self.store_outcome(&claim, forwarded.disposition).await;
                 ShadowDecision::Execute
             }
-            ClaimResult::Repeated(prediction) => {
-                if is_request_hash {
+            Some(prediction) => {
+                if key.is_request_hash() {
                     observations.record_repeated_hash();
                 }
                 prediction
@@ -142,23 +155,61 @@ impl Observer {
         }
     }
 
-    /// Claims the shadow record. If every try fails, returns the latest fault.
-    async fn claim_record(&self, claim: &Claim) -> Result<ClaimResult, Fault> {
+    /// Claims the shadow record. Where enforcement would wait for another operation without a key,
+    /// or replace its record, this does the same. Returns `None` if the claim is written, and
+    /// otherwise the prediction.
+    async fn claim_in_turn(&self, claim: &mut Claim) -> Result<Option<ShadowDecision>, Fault> {
+        let time_limit = self.config.settings.store_timeout * CLAIM_TIMEOUT_FACTOR;
+        let wait_deadline = Instant::now() + self.route.policy.in_flight.wait_timeout();
+
+        let mut expect = Expect::Absent;
+        loop {
+            let result = tokio::time::timeout(time_limit, self.claim_record(claim, expect)).await;
+            let (decision, other) = match result.unwrap_or(Err(Fault::StoreSlow))? {
+                ClaimResult::Won => return Ok(None),
+                ClaimResult::Repeated(prediction) => return Ok(Some(prediction)),
+                ClaimResult::OtherOperation(decision, other) => (decision, other),
+            };
+
+            (expect, claim.previous) = match decision {
+                Decision::EndWindow(completed) => {
+                    (Expect::Completed(completed.token), Some(completed))
+                }
+                Decision::TakeOver(expect) => (expect, Some(other)),
+                Decision::Wait if Instant::now() < wait_deadline => {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                    (Expect::Absent, None)
+                }
+                Decision::Wait
+                | Decision::Replay(_)
+                | Decision::Reject(_)
+                | Decision::MarkUnknown
+                | Decision::Probe(_) => return Ok(Some(ShadowDecision::from_decision(&decision))),
+            };
+        }
+    }
+
+    /// Writes the claim if `expect` holds. If every try fails, returns the latest fault.
+    async fn claim_record(
+        &self,
+        claim: &mut Claim,
+        mut expect: Expect,
+    ) -> Result<ClaimResult, Fault> {
         let store = &self.proxy.store;
         let mut fault = None;
 
         for _ in 0..MAX_WRITE_TRIES {
-            let result = store
-                .swap(&claim.id, Expect::Absent, &claim.acquire())
-                .await;
+            let result = store.swap(&claim.id, expect, &claim.acquire()).await;
 
             match result {
                 Ok(SwapResult::Applied | SwapResult::Recreated) => return Ok(ClaimResult::Won),
                 Ok(SwapResult::Conflict {
                     current: Some(current),
-                }) => return Ok(self.predict_from(claim, &current)),
+                }) => return Ok(self.predict_from(claim, current)),
                 // The conflicting record has disappeared, so the next try may succeed.
-                Ok(SwapResult::Conflict { current: None }) => {}
+                Ok(SwapResult::Conflict { current: None }) => {
+                    (expect, claim.previous) = (Expect::Absent, None);
+                }
                 // The claim was written, but the store may have lost an earlier record. The request
                 // is forwarded in any case, so the claim is kept and gets its outcome.
                 Err(StoreError::UnsafeClaim(_)) => return Ok(ClaimResult::Won),
@@ -175,15 +226,18 @@ impl Observer {
         Err(fault.unwrap_or(Fault::StoreError))
     }
 
-    fn predict_from(&self, claim: &Claim, current: &StoredRecord) -> ClaimResult {
+    fn predict_from(&self, claim: &Claim, current: StoredRecord) -> ClaimResult {
         // An earlier try has written this very claim, but the store's reply was lost.
         if current.record.token == claim.token {
             return ClaimResult::Won;
         }
 
-        let policy = &self.route.policy;
-        let decision = decide::on_existing(policy, claim.caller, claim.fingerprint, current);
-        ClaimResult::Repeated(ShadowDecision::from_decision(&decision))
+        let decision = decide::on_existing(&self.route.policy, claim, &current);
+        if claim.is_other_operation(&current.record) {
+            ClaimResult::OtherOperation(decision, Box::new(current.record))
+        } else {
+            ClaimResult::Repeated(ShadowDecision::from_decision(&decision))
+        }
     }
 
     /// Stores the outcome in the shadow record. If the store fails, the record stays claimed, and a
@@ -207,11 +261,15 @@ impl Observer {
     }
 
     async fn build_claim(&self, request: PendingRequest) -> Result<BuiltClaim, NoClaim> {
+        let upload_started = Instant::now();
+
         // If the upload failed or the upstream stopped reading it, there is no fingerprint.
         let Ok(body) = request.body.await else {
             let reason = Cause::no_fault("the request body was not read to its end");
             return Err(NoClaim::NotObserved(reason));
         };
+        let upload_time = upload_started.elapsed();
+
         let KeyAndFingerprint { key, fingerprint } =
             self.key_and_fingerprint(request.identity.key, body).await?;
 
@@ -231,7 +289,8 @@ impl Observer {
         let resolved = pending_caller.resolve(&self.route).await;
         let caller = resolved.map_err(unidentified)?;
 
-        Ok(self.new_claim(&caller, &key, fingerprint))
+        let claim = self.new_claim(&caller, &key, fingerprint, upload_time);
+        Ok(BuiltClaim { claim, key, caller })
     }
 
     /// Computes the request's fingerprint. Without a `known_key`, also looks for the key in `body`.
@@ -295,19 +354,25 @@ impl Observer {
         caller: &Caller,
         key: &IdempotencyKey,
         fingerprint: Fingerprint,
-    ) -> BuiltClaim {
+        upload_time: Duration,
+    ) -> Claim {
         let policy = &self.route.policy;
+        let other_headers = self
+            .proxy
+            .other_headers(&self.route, &self.inbound, key, caller);
 
         let request = ClaimRequest {
             id: shadow::record_id(&self.config.settings.namespace, caller, key),
             fingerprint,
             caller: caller.tag_for(key, &policy.scope, &self.inbound.parts.headers),
+            other_headers: other_headers.hash(),
             route: self.route.name.clone(),
             started_at: timestamp::now(),
             details: None,
             lease: policy.lease,
             retention: policy.retention,
             window: key.window(&policy.key),
+            upload_time,
         };
 
         // A shadow claim is never renewed, so `claim_request` extends its lease to `max_execution`.
@@ -316,27 +381,17 @@ impl Observer {
 
         let hmac_request = shadow_request.keyed(&self.proxy.hash_key);
         self.proxy
-            .log_parts(&self.route, &self.inbound, key, &hmac_request);
+            .log_parts(&self.route, &self.inbound, other_headers, &hmac_request);
 
         let taken_over_record = None;
-        let claim = hmac_request.to_claim(random_token(), taken_over_record);
-
-        let observed =
-            self.proxy
-                .observations
-                .prepare(&self.route, key, &claim, caller.is_verified());
-        BuiltClaim {
-            claim,
-            observed,
-            is_request_hash: key.is_request_hash(),
-        }
+        hmac_request.to_claim(random_token(), taken_over_record)
     }
 }
 
 struct BuiltClaim {
     claim: Claim,
-    observed: ObservedRequest,
-    is_request_hash: bool,
+    key: IdempotencyKey,
+    caller: Caller,
 }
 
 /// Why no shadow claim is attempted.

@@ -12,12 +12,13 @@ use hyper_util::rt::TokioIo;
 use libfuzzer_sys::fuzz_target;
 use oncegate::internal::config;
 use oncegate_core::idempotency::{
-    Decision, Policy, RecordId, StoredBody, StoredRecord,
+    ClaimRequest, Decision, Policy, RecordId, StoredBody, StoredRecord,
     protocol::decide,
     record::{
         codec,
         response::{TRACE_LINK_HEADER, is_replayable},
     },
+    samples,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 
@@ -42,12 +43,16 @@ fuzz_target!(|data: &[u8]| {
     let Ok(record) = codec::decode(&ID, &Bytes::copy_from_slice(data)) else {
         return;
     };
-    let (caller, fingerprint) = (record.caller, record.fingerprint);
+    let retry = ClaimRequest {
+        caller: record.caller,
+        fingerprint: record.fingerprint,
+        ..samples::claim_request(policy())
+    };
     let current = StoredRecord {
         record,
         idle: std::time::Duration::ZERO,
     };
-    let Decision::Replay(stored) = decide::on_existing(policy(), caller, fingerprint, &current)
+    let Decision::Replay(stored) = decide::on_existing(policy(), &retry, &current)
     else {
         return;
     };

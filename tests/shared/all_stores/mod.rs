@@ -17,6 +17,7 @@ mod key_reuse;
 mod keys_command;
 mod kill;
 mod limits;
+mod other_headers;
 mod outcomes;
 mod probe;
 mod purge;

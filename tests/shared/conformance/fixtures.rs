@@ -295,12 +295,14 @@ pub(crate) fn claim(number: u64, owner: u8) -> Claim {
         id: record_id(number),
         fingerprint: Fingerprint([owner; 32]),
         caller: CallerTag([7; 32]),
+        other_headers: None,
         route: RouteName::from("create-payment"),
         started_at: WallMillis(1_796_000_000_000 + u64::from(owner)),
         details: None,
         lease: HOUR,
         retention: 24 * HOUR,
         window: None,
+        upload_time: Duration::ZERO,
     };
     request.to_claim(token(owner), None)
 }

@@ -16,6 +16,7 @@ store_tests! {
     release_deletes_the_record,
     only_an_operator_can_delete_a_completed_record,
     verdict_replaces_or_deletes_only_the_completed_record_with_its_token,
+    claim_that_ends_a_window_restores_the_completed_record,
     valid_record_is_not_deleted_as_unreadable,
     unknown_record_stores_the_upstream_response,
     renewal_does_not_revive_an_unknown_record,
@@ -341,6 +342,24 @@ async fn verdict_replaces_or_deletes_only_the_completed_record_with_its_token(st
     expect_applied(swap(&store, &mine, on_replacement, Write::Delete).await);
     assert_eq!(state(&store, &mine).await, None);
     assert!(expect_conflict(swap(&store, &mine, on_replacement, replacement).await).is_none());
+}
+
+async fn claim_that_ends_a_window_restores_the_completed_record(store: Instances) {
+    let (first, mut other) = (claim(1, 1), claim(1, 2));
+    let completion = complete(&first, "paid");
+    let if_completed = Expect::Completed(first.token);
+    other.previous = completion.record().cloned().map(Box::new);
+
+    insert_claim(&store, &first).await;
+    expect_conflict(swap(&store, &first, if_completed, other.acquire()).await).unwrap();
+    expect_applied(swap(&store, &first, Expect::HeldBy(first.token), completion).await);
+
+    expect_applied(swap(&store, &other, if_completed, other.acquire()).await);
+    assert_eq!(state(&store, &other).await, Some(State::Claimed));
+
+    expect_applied(swap(&store, &other, Expect::HeldBy(other.token), other.release()).await);
+    let restored = other.previous.map(|record| record.state);
+    assert_eq!(state(&store, &first).await, restored);
 }
 
 async fn valid_record_is_not_deleted_as_unreadable(store: Instances) {

@@ -142,3 +142,27 @@ fn a_stripe_account_never_gets_the_response_of_another() {
     );
     assert_eq!(shop.executions(), 3);
 }
+
+#[test]
+fn django_sessions_behind_one_api_key_do_not_share_a_response() {
+    let shop = Shop::start();
+    let proxy = shop.proxy().start();
+    let [alice, bob] = ["alice", "bob"].map(|member| {
+        let login = proxy.send(&post(&format!("/session/{member}"), &json!({})));
+        let cookie = login.header("Set-Cookie").unwrap().split(';').next();
+
+        post("/session-payments", &json!({ "amount": 1 }))
+            .key("order-1")
+            .header("X-API-Key", "built-into-the-app")
+            .header("Cookie", cookie.unwrap())
+    });
+
+    proxy.send(&alice).assert_executed(201);
+    proxy
+        .send(&bob)
+        .assert_problem(409, "caller-changed", "mismatch");
+
+    let replay = proxy.send(&alice).assert_replayed(201).json();
+    assert_eq!(replay["member"], "alice");
+    assert_eq!(shop.executions(), 1);
+}

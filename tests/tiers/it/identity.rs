@@ -79,7 +79,8 @@ fn api_with_users() -> Script {
         let user = ["alice", "bob"]
             .iter()
             .position(|user| headers.iter().any(|(_, value)| value.contains(*user)));
-        match user.map(|id| id.to_string()) {
+        // The ID 0 would be a guest's.
+        match user.map(|index| (index + 1).to_string()) {
             Some(id) => exchange.respond(
                 200,
                 &[("X-User", id.as_str())],

@@ -79,7 +79,11 @@ impl Protocol {
         };
         let step = world.machine(attempt).next(event, &situation);
         if let Some(holder) = holder {
-            self.check_mismatch(world, token, holder, &step);
+            if !self.is_keyless() {
+                self.check_mismatch(world, token, holder, &step);
+            } else if self.kind(holder) == self.kind(token) {
+                world.attempts[usize::from(attempt)].repeats = Some(holder);
+            }
         }
         self.perform(world, attempt, step, holder);
     }
@@ -183,6 +187,10 @@ impl Protocol {
                 Self::answer_cancelled(world);
                 world.set_phase(attempt, RequestPhase::Done);
             }
+            acquire::Step::Reject(Rejection::WindowEnded) => {
+                world.event = Event::RetryOutlivedWindow;
+                world.set_phase(attempt, RequestPhase::Done);
+            }
             acquire::Step::Reject(_) => world.set_phase(attempt, RequestPhase::Done),
             acquire::Step::Bypass => panic!("no modelled configuration allows {step:?}"),
         }
@@ -223,6 +231,9 @@ impl Protocol {
         world.set_phase(attempt, RequestPhase::Claiming { age: 0 });
         let token = world.token(attempt);
         world.previous[usize::from(token)] = previous;
+        if let Precondition::Completed(_) = expect {
+            world.window_enders |= 1 << token;
+        }
         world.send(Command {
             token,
             op: StoreOp::Claim { expect },
@@ -506,7 +517,8 @@ impl Protocol {
     }
 
     pub(super) fn send_request(&self, world: &mut World, attempt: u8) {
-        let is_takeover = world.previous[usize::from(world.token(attempt))].is_some();
+        let token = world.token(attempt);
+        let is_takeover = world.previous[usize::from(token)].is_some() && !world.ends_window(token);
         match world.upstream_access(attempt) {
             UpstreamAccess::Up | UpstreamAccess::Down => {}
             UpstreamAccess::Trial if is_takeover => {
@@ -518,6 +530,12 @@ impl Protocol {
         }
         if world.is_reported_cancelled {
             world.event = Event::Violated(Invariant::CancelledIsFinal);
+        }
+        if let Some(first) = world.attempts[usize::from(attempt)].repeats
+            && world.upstream_state(first).may_have_executed()
+            && !is_takeover
+        {
+            world.event = Event::Violated(Invariant::KnownRetryNeverRuns);
         }
 
         // Only probes depend on the request's age. Using a constant otherwise reduces the state
@@ -610,7 +628,8 @@ fn to_precondition(expect: Expect) -> Precondition {
                 Age::try_from(min_age.as_millis().div_ceil(1000)).expect("ages are small");
             Precondition::UnknownFor(holder.0[0], min_age)
         }
-        Expect::HeldBy(_) | Expect::Completed(_) | Expect::AnyState(_) | Expect::Unreadable => {
+        Expect::Completed(holder) => Precondition::Completed(holder.0[0]),
+        Expect::HeldBy(_) | Expect::AnyState(_) | Expect::Unreadable => {
             panic!("a claim cannot expect {expect:?}")
         }
     }

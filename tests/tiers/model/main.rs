@@ -3,8 +3,8 @@
 //! The model has several proxy instances, several client attempts and one record. It runs the real
 //! `Acquire` state machine, `RecordSlot::swap`, `finish` and `Claim` writes through every
 //! interleaving of lost and delayed store commands, crashes, lease expiry, late and lost responses,
-//! timeouts, takeovers, cancellations, failovers, upstream outages, operator actions and record
-//! expiry. Process pauses need no step of their own, because any step can be delayed.
+//! timeouts, takeovers, ended windows, cancellations, failovers, upstream outages, operator actions
+//! and record expiry. Process pauses need no step of their own, because any step can be delayed.
 //!
 //! It assumes that a store which loses an acknowledged write reports every later claim as unsafe,
 //! and that the upstream executes each request it receives at most once.
@@ -57,6 +57,12 @@ enum RequestKind {
     OtherRequest,
     /// The same request with a different credential for the same subject.
     OtherCredential,
+    /// Another operation that differs only in a header. With this kind, no request has a key.
+    OtherHeaders,
+}
+
+fn has_kind(clients: &[Client], kind: RequestKind) -> bool {
+    clients.iter().any(|client| client.kind == kind)
 }
 
 /// One configuration of the model.
@@ -86,19 +92,24 @@ impl Protocol {
         };
         let tokens =
             0..=MAX_CLAIMS * u8::try_from(clients.len()).expect("the client count fits in a u8");
+        let is_keyless = has_kind(clients, RequestKind::OtherHeaders);
         let claims = tokens
             .map(|token| {
                 let kind = store::kind_of(clients, token);
                 let request = ClaimRequest {
                     fingerprint: Fingerprint([u8::from(kind == RequestKind::OtherRequest); 32]),
                     caller: CallerTag([u8::from(kind == RequestKind::OtherCredential); 32]),
+                    other_headers: is_keyless.then(|| {
+                        samples::other_headers(u8::from(kind == RequestKind::OtherHeaders))
+                    }),
                     id: RecordId([7; 32]),
                     route: RouteName::from("create-payment"),
                     started_at: WallMillis::default(),
                     details: None,
                     lease: policy.lease,
                     retention: policy.retention,
-                    window: None,
+                    window: is_keyless.then_some(policy.retention),
+                    upload_time: Duration::ZERO,
                 };
                 request.to_claim(ClaimToken([token; 16]), None)
             })
@@ -120,6 +131,10 @@ impl Protocol {
             mutant: Some(mutant),
             ..self
         }
+    }
+
+    fn is_keyless(&self) -> bool {
+        has_kind(&self.clients, RequestKind::OtherHeaders)
     }
 
     fn attempts(&self) -> impl Iterator<Item = u8> + use<> {
@@ -217,11 +232,13 @@ impl Model for Protocol {
                     phase: RequestPhase::Idle,
                     machine: Acquire::default(),
                     granted: UpstreamAccess::Up,
+                    repeats: None,
                 };
                 self.clients.len()
             ],
             network: Vec::new(),
             previous: vec![None; self.claims.len()],
+            window_enders: 0,
             upstream: vec![UpstreamState::Unsent; self.claims.len()],
             operator: None,
             failed: 0,
@@ -324,7 +341,11 @@ impl Model for Protocol {
             Step::ResponseTimeout(attempt) => self.response_timeout(&mut world, attempt),
             Step::Wake(attempt) => {
                 world.budget.wakes -= 1;
-                self.report(&mut world, attempt, acquire::Event::Done);
+                if self.mutant == Some(Mutant::ForgetsItsWait) {
+                    self.arrive(&mut world, attempt);
+                } else {
+                    self.report(&mut world, attempt, acquire::Event::Done);
+                }
             }
             Step::ProbeExecuted(attempt) => self.probe_executed(&mut world, attempt),
             Step::ProbeNotExecuted(attempt) => self.probe_not_executed(&mut world, attempt),

@@ -39,6 +39,8 @@ pub(super) enum Mutant {
     ProbeWithoutSettle,
     /// An aborted takeover deletes the record instead of restoring the previous one.
     NoRestore,
+    /// A retry without a key forgets that it has waited for its own operation.
+    ForgetsItsWait,
     /// A waiting duplicate never times out.
     WaitsForever,
     /// A claim that was written after data loss is executed.
@@ -128,6 +130,7 @@ impl Mutant {
             | Self::NoFingerprint
             | Self::ProbeWithoutSettle
             | Self::NoRestore
+            | Self::ForgetsItsWait
             | Self::WaitsForever
             | Self::WaitsWithClaim
             | Self::TrustsStaleProbe

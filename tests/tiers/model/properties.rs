@@ -16,7 +16,8 @@ use super::{
 };
 
 pub(super) const AT_MOST_ONCE: &str = "hold, probe: at most one execution per retention period";
-pub(super) const TAKEOVERS_ONLY: &str = "retry: every additional execution requires a takeover";
+pub(super) const TAKEOVERS_ONLY: &str =
+    "retry, no key: every additional execution requires a takeover";
 pub(super) const ONE_RESPONSE: &str =
     "one upstream response is stored per retention period and never replaced";
 pub(super) const CORRECT_REPLAY: &str = "a replay is the stored response to the same request";
@@ -32,6 +33,8 @@ pub(super) const MISMATCH: &str = "a different request or credential is rejected
 pub(super) const CANCELLED_IS_FINAL: &str = "no execution starts after an answer `cancelled`";
 pub(super) const CANCELLED_IS_TRUE: &str = "no operation that executed is answered `cancelled`";
 pub(super) const VERDICT_AS_SEEN: &str = "a verdict applies only to the attempt and state seen";
+pub(super) const KNOWN_RETRY_NEVER_RUNS: &str =
+    "a retry without a key that has found its record never executes again";
 
 fn violates(world: &World, invariant: Invariant) -> bool {
     world.event == Event::Violated(invariant)
@@ -71,17 +74,21 @@ pub(super) fn for_protocol(protocol: &Protocol) -> Vec<Property<Protocol>> {
             world.event == Event::Replayed
         }),
     ];
-    match &protocol.unknown {
-        OnUnknown::Hold | OnUnknown::Probe(_) => all
-            .extend([Property::always(AT_MOST_ONCE, |_, world: &World| {
-                (0..2).all(|period| world.executions(period) <= 1)
-            })]),
-        OnUnknown::Retry => all.push(Property::always(TAKEOVERS_ONLY, |_, world: &World| {
+    let executes_once = match &protocol.unknown {
+        OnUnknown::Hold | OnUnknown::Probe(_) => !protocol.is_keyless(),
+        OnUnknown::Retry => false,
+    };
+    all.push(if executes_once {
+        Property::always(AT_MOST_ONCE, |_, world: &World| {
+            (0..2).all(|period| world.executions(period) <= 1)
+        })
+    } else {
+        Property::always(TAKEOVERS_ONLY, |_, world: &World| {
             (0_u8..)
                 .zip(world.takeovers)
                 .all(|(period, takeovers)| world.executions(period) <= 1 + usize::from(takeovers))
-        })),
-    }
+        })
+    });
 
     let mut clients = protocol.clients.iter();
     if clients.any(|client| client.intent == Intent::Cancel) {
@@ -90,11 +97,35 @@ pub(super) fn for_protocol(protocol: &Protocol) -> Vec<Property<Protocol>> {
         all.extend(reachable_with_faults(protocol));
     }
     all.extend(reachable_with_clients(protocol));
+    if protocol.is_keyless() {
+        all.extend(without_keys(protocol));
+    }
     if protocol.budget.outages > 0 {
         all.extend(with_outages());
     }
     if protocol.budget.verdicts > 0 {
         all.extend(with_verdicts(protocol));
+    }
+    all
+}
+
+fn without_keys(protocol: &Protocol) -> Vec<Property<Protocol>> {
+    let mut all = vec![
+        Property::always(KNOWN_RETRY_NEVER_RUNS, |_, world: &World| {
+            !violates(world, Invariant::KnownRetryNeverRuns)
+        }),
+        Property::sometimes("another operation ends a window", |_, world: &World| {
+            world.event == Event::WindowEnded
+        }),
+        Property::sometimes("a release restores a window", |_, world: &World| {
+            world.event == Event::WindowRestored
+        }),
+    ];
+    if protocol.budget.wakes > 0 {
+        all.push(Property::sometimes(
+            "a waiting retry finds another operation's record",
+            |_, world: &World| world.event == Event::RetryOutlivedWindow,
+        ));
     }
     all
 }

@@ -6,8 +6,8 @@ use stateright::{Checker, HasDiscoveries};
 use super::{
     properties::{
         ALL_ATTEMPTS_FINISH, AT_MOST_ONCE, CANCELLED_IS_FINAL, CANCELLED_IS_TRUE, CORRECT_REPLAY,
-        EXECUTION_HAS_RECORD, FENCED, MISMATCH, NEVER_REVIVED, NO_DEADLOCK, ONE_RESPONSE,
-        RELEASED_ONLY_UNSENT, TAKEOVERS_ONLY, VERDICT_AS_SEEN,
+        EXECUTION_HAS_RECORD, FENCED, KNOWN_RETRY_NEVER_RUNS, MISMATCH, NEVER_REVIVED, NO_DEADLOCK,
+        ONE_RESPONSE, RELEASED_ONLY_UNSENT, TAKEOVERS_ONLY, VERDICT_AS_SEEN,
     },
     *,
 };
@@ -53,6 +53,12 @@ const WITH_OTHER_CREDENTIAL: [Client; 3] = [
     client(0, RequestKind::Retry),
     client(1, RequestKind::Retry),
     client(1, RequestKind::OtherCredential),
+];
+/// Two attempts without a key, and another operation through the instance of the first.
+const WITH_OTHER_HEADERS: [Client; 3] = [
+    client(0, RequestKind::Retry),
+    client(1, RequestKind::Retry),
+    client(0, RequestKind::OtherHeaders),
 ];
 /// An attempt and its cancellation, through two instances.
 const WITH_CANCELLATION: [Client; 2] = [client(0, RequestKind::Retry), cancellation(1)];
@@ -166,6 +172,55 @@ fn upstream_outage_with_crash_and_lease_expiry() {
                 Protocol::new(unknown.clone(), REJECT, &clients, budget),
             );
         }
+    }
+}
+
+const TWO_WAKES: Budget = Budget {
+    wakes: 2,
+    ..NO_FAULTS
+};
+
+#[test]
+fn other_operation_ends_the_window_of_a_waiting_retry() {
+    for (name, unknown) in [("hold", OnUnknown::Hold), ("retry", OnUnknown::Retry)] {
+        for tracks_local_executions in [false, true] {
+            let protocol = Protocol {
+                tracks_local_executions,
+                ..Protocol::new(unknown.clone(), WAIT, &WITH_OTHER_HEADERS, TWO_WAKES)
+            };
+            assert_holds(&format!("{name}: other headers, waiting"), protocol);
+        }
+    }
+}
+
+#[test]
+fn other_operation_ends_a_window_despite_faults() {
+    let lost_reply = Budget {
+        store_faults: 1,
+        ..NO_FAULTS
+    };
+    let crash = Budget {
+        crashes: 1,
+        lease_expiries: 1,
+        ..NO_FAULTS
+    };
+    let failover = Budget {
+        failovers: 1,
+        ..NO_FAULTS
+    };
+    let outage = Budget {
+        outages: 1,
+        ..NO_FAULTS
+    };
+
+    for (name, budget) in [
+        ("lost reply", lost_reply),
+        ("crash, lease expiry", crash),
+        ("failover", failover),
+        ("outage", outage),
+    ] {
+        let protocol = Protocol::new(OnUnknown::Hold, REJECT, &WITH_OTHER_HEADERS, budget);
+        assert_holds(&format!("hold: other headers, {name}"), protocol);
     }
 }
 
@@ -920,6 +975,14 @@ fn detects_wait_without_timeout() {
         Protocol::new(OnUnknown::Hold, WAIT, &TWO, NO_FAULTS).mutated(Mutant::WaitsForever);
     assert_violates(protocol.clone(), NO_DEADLOCK);
     assert_violates(protocol, ALL_ATTEMPTS_FINISH);
+}
+
+#[test]
+fn detects_a_waiting_retry_that_executes_after_its_window_has_ended() {
+    for mutant in [Mutant::ForgetsItsWait, Mutant::NoRestore] {
+        let protocol = Protocol::new(OnUnknown::Hold, WAIT, &WITH_OTHER_HEADERS, TWO_WAKES);
+        assert_violates(protocol.mutated(mutant), KNOWN_RETRY_NEVER_RUNS);
+    }
 }
 
 #[test]

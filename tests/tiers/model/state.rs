@@ -57,6 +57,8 @@ pub(super) struct World {
     pub(super) network: Vec<Command>,
     /// For each token, the token of the record that it takes over.
     pub(super) previous: Vec<Option<Token>>,
+    /// The tokens whose `previous` record was completed, one bit each.
+    pub(super) window_enders: u16,
     /// The execution state of each token's request.
     pub(super) upstream: Vec<UpstreamState>,
     /// A token whose request an operator has confirmed was not and will not be executed.
@@ -137,6 +139,8 @@ pub(super) struct Attempt {
     pub(super) machine: Acquire,
     /// What the latest wait for the upstream has granted, or `Up` if there was none.
     pub(super) granted: UpstreamAccess,
+    /// For a request without a key, the latest record of its own operation that it has found.
+    pub(super) repeats: Option<Token>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -192,6 +196,7 @@ pub(super) enum Precondition {
     Absent,
     OutcomeUnknown(Token),
     UnknownFor(Token, Age),
+    Completed(Token),
 }
 
 /// One command to the store.
@@ -258,6 +263,10 @@ pub(super) enum Event {
     LateResponseFenced,
     TakenOver,
     PreviousRestored,
+    WindowEnded,
+    WindowRestored,
+    /// A waiting retry found that another operation had replaced its record.
+    RetryOutlivedWindow,
     LeaseMarkedExpired,
     ResolvedByProbe,
     ClaimRecovered,
@@ -298,7 +307,8 @@ pub(super) enum Invariant {
     /// A claim is never released if its request may have executed.
     ReleasedOnlyWhenUnsent,
     /// At most one response is stored per period, and it came from the upstream. Only an operator
-    /// replaces or deletes it, and only if it is an error.
+    /// replaces or deletes it, and only if it is an error. Without a key, the period also ends with
+    /// the claim of another operation.
     OneResponse,
     /// A replay is the stored response to the same request.
     CorrectReplay,
@@ -312,6 +322,8 @@ pub(super) enum Invariant {
     CancelledIsTrue,
     /// A takeover is never sent as a trial.
     TrialIsNew,
+    /// A retry without a key that has found its operation's record never executes it again.
+    KnownRetryNeverRuns,
     /// A verdict changes only the attempt and the state that the operator has seen.
     VerdictAsSeen,
 }
@@ -421,6 +433,10 @@ impl World {
             .count()
     }
 
+    pub(super) fn ends_window(&self, token: Token) -> bool {
+        self.window_enders & (1 << token) != 0
+    }
+
     pub(super) fn has_failed(&self, token: Token) -> bool {
         self.failed & (1 << token) != 0
     }
@@ -439,6 +455,7 @@ impl World {
         if matches!(phase, RequestPhase::Executing { .. } | RequestPhase::Done) {
             *self.machine(attempt) = Acquire::default();
             self.grant(attempt, UpstreamAccess::Up);
+            self.attempts[usize::from(attempt)].repeats = None;
         }
     }
 

@@ -58,7 +58,14 @@ impl Protocol {
     fn claim_with_previous(&self, world: &World, token: Token) -> Claim {
         let drops_previous = self.mutant == Some(Mutant::NoRestore);
         let previous = world.previous[usize::from(token)].filter(|_| !drops_previous);
-        let previous = previous.map(|holder| Box::new(self.claim(holder).record(State::Claimed)));
+        let previous = previous.map(|holder| {
+            let state = if world.ends_window(token) {
+                State::Completed(self.completion(world, holder))
+            } else {
+                State::Claimed
+            };
+            Box::new(self.claim(holder).record(state))
+        });
         Claim {
             previous,
             ..self.claim(token).clone()
@@ -120,6 +127,9 @@ impl Protocol {
                 Expect::UnknownFor(self.claim(holder).token, seconds(min_age)),
                 claim.acquire(),
             ),
+            StoreOp::Claim {
+                expect: Precondition::Completed(holder),
+            } => (Expect::Completed(self.claim(holder).token), claim.acquire()),
             StoreOp::Renew { .. } => (mine, claim.renew()),
             StoreOp::Complete => (
                 mine,
@@ -275,7 +285,13 @@ impl Protocol {
         }
         let resolves_error =
             matches!(expect, Expect::Completed(_)) && world.has_failed(old_record.token.0[0]);
-        if was_completed && !resolves_error {
+        let ends_window = after.as_ref().is_some_and(|after| {
+            let [new, old] = [&after.record, old_record].map(|record| record.token.0[0]);
+            self.is_keyless()
+                && after.record.state == State::Claimed
+                && self.kind(new) != self.kind(old)
+        });
+        if was_completed && !resolves_error && !ends_window {
             world.event = Event::Violated(Invariant::OneResponse);
         }
         match &after {
@@ -288,7 +304,6 @@ impl Protocol {
             None => {}
             Some(after)
                 if matches!(expect, Expect::HeldBy(_))
-                    && after.is_outcome_unknown()
                     && after.record.token != old_record.token
                     && world
                         .upstream_state(old_record.token.0[0])
@@ -336,6 +351,13 @@ impl Protocol {
                 world.event = Event::TakenOver;
             }
             StoreOp::Claim {
+                expect: Precondition::Completed(_),
+            } if applied => {
+                world.takeovers[usize::from(world.period)] += 1;
+                world.responses[usize::from(world.period)] = None;
+                world.event = Event::WindowEnded;
+            }
+            StoreOp::Claim {
                 expect: Precondition::Absent,
             } if applied && released => world.event = Event::ClaimAppliedAfterRelease,
             StoreOp::Complete if applied && was_marked_unknown => {
@@ -346,6 +368,9 @@ impl Protocol {
             }
             StoreOp::Complete if matches!(result, SwapResult::Conflict { .. }) => {
                 world.event = Event::LateResponseFenced;
+            }
+            StoreOp::Release if applied && world.record.is_some_and(ModelRecord::is_completed) => {
+                world.event = Event::WindowRestored;
             }
             StoreOp::Release if applied && world.record.is_some() => {
                 world.event = Event::PreviousRestored

@@ -2,6 +2,7 @@
 
 mod admin_records;
 mod cancellation_failover;
+mod ended_window;
 mod lease_expiry;
 mod probes;
 mod waiting;

@@ -19,6 +19,7 @@ mod header_names;
 mod headers;
 mod jwt;
 mod jwt_subject;
+mod sharing;
 pub mod signed;
 mod trusted_headers;
 mod verified;
@@ -28,8 +29,10 @@ use std::{fmt, str::FromStr};
 use hex::FromHex;
 use http::{HeaderMap, HeaderName, header};
 
-pub(super) use self::headers::compared_values;
 pub(crate) use self::headers::is_caller_header;
+pub(super) use self::{
+    credential::cookies, header_names::TOOL_HEADERS, headers::compared_values, sharing::Sharing,
+};
 use self::{
     credential::{Credential, ScopeValue, scope_values},
     jwt::{Issuer, stable_issuer},
@@ -159,7 +162,7 @@ impl CallerDigests {
             }
             Credential::Upstream(user) => {
                 self.add_to_both(b"upstream");
-                self.add_to_both(&user.0);
+                self.add_to_both(&user.hash);
             }
             Credential::Certificate { name, all_names } => {
                 self.add_to_both(b"certificate");
@@ -193,6 +196,7 @@ pub struct Caller {
     by_unverified_jwt: bool,
     is_verified: bool,
     has_trusted_header: bool,
+    sharing: Sharing,
     uniqueness: Uniqueness,
 }
 
@@ -283,6 +287,7 @@ impl Caller {
             by_unverified_jwt: false,
             is_verified: false,
             has_trusted_header: false,
+            sharing: Sharing::Credential,
             uniqueness,
         }
     }
@@ -313,6 +318,7 @@ impl Caller {
             by_unverified_jwt,
             is_verified,
             has_trusted_header,
+            sharing: Sharing::of(values),
             uniqueness,
         }
     }
@@ -350,6 +356,10 @@ impl Caller {
 
     pub(crate) fn has_trusted_header(&self) -> bool {
         self.has_trusted_header
+    }
+
+    pub(super) fn sharing(&self) -> Sharing {
+        self.sharing
     }
 
     /// Returns whether the caller was identified by an unverified JWT.

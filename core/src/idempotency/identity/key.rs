@@ -7,6 +7,7 @@ use std::{fmt, time::Duration};
 
 use http::{HeaderMap, HeaderName};
 use sfv::{BareItemFromInput, KeyRef, Parser, visitor::ParameterVisitor};
+use uuid::{Uuid, fmt::Hyphenated};
 
 use crate::idempotency::{
     message::{
@@ -132,6 +133,18 @@ impl IdempotencyKey {
         self.text.starts_with(REQUEST_HASH_PREFIX)
     }
 
+    /// Returns whether two users cannot have chosen this key by coincidence: one of its parts
+    /// contains a UUID of version 4 or 7, is a ULID, or is 32 hexadecimal digits.
+    pub(super) fn is_random(&self) -> bool {
+        self.parts().map(str::as_bytes).any(|part| {
+            // A counter that is padded with zeros can have the length of the last two forms.
+            let has_letter = || part.iter().any(u8::is_ascii_alphabetic);
+            let is_hex = || part.len() == 32 && part.iter().all(u8::is_ascii_hexdigit);
+
+            contains_random_uuid(part) || ((is_ulid(part) || is_hex()) && has_letter())
+        })
+    }
+
     /// Returns how long the completed record of a `request-hash` key is kept (`key.window`).
     /// Returns `None` for any other key, whose record is kept for the route's retention.
     pub fn window(&self, rules: &KeyRules) -> Option<Duration> {
@@ -191,6 +204,19 @@ impl IdempotencyKey {
     pub(crate) fn path(&self) -> Option<&str> {
         self.path.as_deref()
     }
+}
+
+fn contains_random_uuid(text: &[u8]) -> bool {
+    text.windows(Hyphenated::LENGTH)
+        .filter_map(|candidate| Uuid::try_parse_ascii(candidate).ok())
+        .any(|uuid| matches!(uuid.get_version_num(), 4 | 7))
+}
+
+/// A ULID is 128 bits in 26 digits of Crockford's Base32, so its first digit is at most 7.
+fn is_ulid(text: &[u8]) -> bool {
+    let is_digit = |byte: &u8| byte.is_ascii_alphanumeric() && !b"ILOUilou".contains(byte);
+
+    text.len() == 26 && matches!(text[0], b'0'..=b'7') && text.iter().all(is_digit)
 }
 
 /// Parses an unquoted key: visible ASCII except for the structured field delimiters.

@@ -9,8 +9,8 @@ use super::{
     caller::{CallerTag, RecordId, all_cookies, compared_headers, compared_values},
     digest::Digest,
     fingerprint::{ContentType, Fingerprint, hash_values, selects_operation, split_target},
-    key::IdempotencyKey,
     keyring::{HashKey, StoreKey},
+    other_headers::HeaderSelection,
 };
 use crate::idempotency::{RequestHead, message::request::normalize_authority, policy::Policy};
 
@@ -38,12 +38,10 @@ impl PartsKey {
 
 /// What is compared when a request finds an existing record.
 pub struct ComparedParts<'a> {
-    /// The settings of the request's route.
-    pub policy: &'a Policy,
     /// The request.
     pub head: RequestHead<'a>,
-    /// Its idempotency key.
-    pub key: &'a IdempotencyKey,
+    /// Its other headers, with its route's settings and its key.
+    pub other_headers: HeaderSelection<'a>,
     /// The ID of its record.
     pub id: RecordId,
     /// Its fingerprint.
@@ -70,13 +68,27 @@ impl ComparedParts<'_> {
             self.checksum(key, "content-type", Some(&content_type.finish())),
             self.checksum(key, "caller", Some(&self.caller.0)),
         ];
-        if self.policy.scope.caller_headers.compares_cookies && self.key.is_request_hash() {
+        let is_request_hash = self.other_headers.key.is_request_hash();
+        if self.policy().scope.caller_headers.compares_cookies && is_request_hash {
             checksums.push(self.checksum(key, "cookie", all_cookies(self.head.headers).as_deref()));
         }
         for name in self.header_names() {
             checksums.push(self.checksum(key, name.as_str(), Some(&self.hash_header(name))));
         }
+
+        let other = self.other_headers.names();
+        let other_names = other.user.into_iter().chain(other.operation);
+        for name in other_names.take(MAX_CHOSEN_NAMES) {
+            let is_cookie = name == header::COOKIE;
+            let label = if is_cookie { "session" } else { name.as_str() };
+            let hash = self.other_headers.hash_header(name);
+            checksums.push(self.checksum(key, label, Some(&hash)));
+        }
         checksums.join(" ")
+    }
+
+    fn policy(&self) -> &Policy {
+        self.other_headers.policy
     }
 
     fn checksum(&self, key: &PartsKey, name: &str, value: Option<&[u8]>) -> String {
@@ -97,7 +109,7 @@ impl ComparedParts<'_> {
     fn header_names(&self) -> impl Iterator<Item = &HeaderName> {
         let Policy {
             scope, fingerprint, ..
-        } = self.policy;
+        } = self.policy();
         let headers = self.head.headers;
 
         let mut names = compared_headers(scope, headers);
@@ -116,7 +128,7 @@ impl ComparedParts<'_> {
     fn is_in_fingerprint(&self, name: &HeaderName) -> bool {
         name == header::CONTENT_ENCODING
             || selects_operation(name.as_str())
-            || self.policy.fingerprint.headers.contains(name)
+            || self.policy().fingerprint.headers.contains(name)
     }
 
     fn hash_header(&self, name: &HeaderName) -> [u8; 32] {
@@ -124,7 +136,7 @@ impl ComparedParts<'_> {
         if self.is_in_fingerprint(name) {
             hash_values(&mut digest, self.head.headers, name);
         } else {
-            digest.list(compared_values(&self.policy.scope, self.head.headers, name).into_iter());
+            digest.list(compared_values(&self.policy().scope, self.head.headers, name).into_iter());
         }
         digest.finish()
     }
@@ -135,7 +147,7 @@ mod tests {
     use http::{HeaderMap, Method};
 
     use super::*;
-    use crate::idempotency::samples;
+    use crate::idempotency::{Caller, IdempotencyKey, policy::ScopeRules, samples};
 
     /// Returns the checksums of a request in which each of the headers `names` has `value`.
     fn checksums(names: &[&str], value: &str) -> Vec<String> {
@@ -149,15 +161,21 @@ mod tests {
             .map(|name| (name.parse().unwrap(), value.parse().unwrap()))
             .collect();
         let claim = samples::claim_request(&policy);
+        let caller = Caller::identify(&ScopeRules::default(), &headers, "", &Default::default());
         let parts = ComparedParts {
-            policy: &policy,
             head: RequestHead {
                 method: &Method::POST,
                 authority: "api.test",
                 target: "/pay",
                 headers: &headers,
             },
-            key: &IdempotencyKey::parse(b"k", &policy.key).unwrap(),
+            other_headers: HeaderSelection {
+                policy: &policy,
+                headers: &headers,
+                key: &IdempotencyKey::parse(b"k", &policy.key).unwrap(),
+                caller: &caller.unwrap(),
+                hash_key: &HashKey::PLAIN,
+            },
             id: claim.id,
             fingerprint: claim.fingerprint,
             caller: claim.caller,

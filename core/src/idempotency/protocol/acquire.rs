@@ -12,6 +12,7 @@
 //! | A cancellation | `Claim`, `ConfirmCancellation`, `Reject` |
 //! | A live claim | `Claim`, `Reject`; or `Claim`, `Wait`, and `Claim` again |
 //! | An unknown outcome | See the next table. |
+//! | Without a key, another operation's completed record | `Claim`, `Claim` as a takeover, `Execute` |
 //!
 //! | The route's `unknown` setting | Steps |
 //! |---|---|
@@ -75,7 +76,7 @@ pub enum Step {
     /// Write a claim with a new token, and report [`Event::from_claim`].
     Claim {
         /// The write's precondition: `Absent` for a new key. Any other value replaces a record
-        /// whose outcome is unknown.
+        /// whose outcome is unknown, or [ends a window](Decision::EndWindow).
         expect: Expect,
         /// The record to restore if the claim is released. See [`Claim::previous`].
         previous: Option<Box<Record>>,
@@ -327,6 +328,9 @@ pub struct Acquire {
     /// Whether a probe has confirmed that the operation was executed. If so, this request never
     /// executes it.
     is_execution_confirmed: bool,
+    /// Whether this request has no key, and has found a record of its own operation. If so, it is a
+    /// retry, and never replaces the record of another operation.
+    is_known_retry: bool,
 
     starts: u8,
     conflicts: u8,
@@ -600,8 +604,13 @@ impl Acquire {
             policy, request, ..
         } = *situation;
 
-        let mut decision =
-            decide::on_existing(policy, request.caller, request.fingerprint, &current);
+        let is_other_operation = request.is_other_operation(&current.record);
+        if is_other_operation && self.is_known_retry {
+            return Step::Reject(Rejection::WindowEnded);
+        }
+        self.is_known_retry = request.window.is_some() && !is_other_operation;
+
+        let mut decision = decide::on_existing(policy, request, &current);
         if let Some(local) = situation.local {
             decision = decision.with_local_execution(policy, &current, local);
         }
@@ -616,7 +625,15 @@ impl Acquire {
                 self.issue(Pending::ConfirmCancellation, step)
             }
             Decision::Reject(rejection) => Step::Reject(rejection),
-            Decision::Wait => self.wait(record.started_at, situation),
+            Decision::Wait => {
+                // Many operations can take turns with one record, and each turn causes a conflict
+                // for all others. The wait timeout limits how often that happens.
+                if is_other_operation {
+                    self.conflicts = 0;
+                }
+                self.wait(record.started_at, situation)
+            }
+            Decision::EndWindow(completed) => self.end_window(completed, situation),
             Decision::TakeOver(expect) => self.take_over_by_policy(expect, record, situation),
             Decision::MarkUnknown => self.mark_expired(record),
             Decision::Probe(settlement) => self.probe(record, settlement, situation),
@@ -632,7 +649,7 @@ impl Acquire {
         self.issue(Pending::Wait { started_at }, Step::Wait(timeout))
     }
 
-    /// `unknown` is the key's record, if it has one. Only an unknown outcome leads here.
+    /// `unknown` is the key's record, if its outcome is unknown.
     fn wait_for_upstream(&mut self, unknown: Option<&Record>, situation: &Situation<'_>) -> Step {
         // The request begins afresh after the wait, whose deadline limits how often that happens.
         self.starts = 0;
@@ -677,8 +694,19 @@ impl Acquire {
         }
     }
 
-    /// Claims a key whose outcome is unknown. This counts as a conflict, because it too can fail
-    /// and be repeated.
+    /// Replaces the `completed` record of another operation, under the conditions for a new key.
+    fn end_window(&mut self, completed: Box<Record>, situation: &Situation<'_>) -> Step {
+        if self.must_wait(UpstreamNeed::UpOrTrial, situation) {
+            return self.wait_for_upstream(None, situation);
+        }
+        if let Some(limit) = situation.exceeded_limit {
+            return Step::Reject(Rejection::Overloaded(limit));
+        }
+
+        self.replace(Expect::Completed(completed.token), completed)
+    }
+
+    /// Claims a key whose outcome is unknown.
     fn take_over(
         &mut self,
         expect: Expect,
@@ -689,6 +717,12 @@ impl Acquire {
             return self.wait_for_upstream(Some(&previous), situation);
         }
 
+        self.replace(expect, previous)
+    }
+
+    /// Writes a claim over `previous`. This counts as a conflict, because it too can fail and be
+    /// repeated.
+    fn replace(&mut self, expect: Expect, previous: Box<Record>) -> Step {
         self.conflicts = self.conflicts.saturating_add(1);
         if self.is_exhausted() {
             return Step::Reject(Rejection::TooManyConflicts);

@@ -9,6 +9,7 @@ use crate::idempotency::{
         digest::Digest,
         fingerprint::Fingerprint,
         keyring::HashKey,
+        other_headers::{Difference, OtherHeaders},
     },
     record::{
         ClaimToken, Record, RouteName, State, UnknownReason, WallMillis, details::RequestDetails,
@@ -26,6 +27,8 @@ pub struct ClaimRequest {
     pub fingerprint: Fingerprint,
     /// The caller tag of the request.
     pub caller: CallerTag,
+    /// The hashes of its other headers, or `None` if its route compares none.
+    pub other_headers: Option<OtherHeaders>,
     /// The route that the request matched.
     pub route: RouteName,
     /// When the request arrived.
@@ -39,6 +42,8 @@ pub struct ClaimRequest {
     /// Other states keep `retention`, so that neither a long execution nor an unknown outcome
     /// expires early.
     pub window: Option<Duration>,
+    /// How long the body of a request with a `window` took to arrive.
+    pub upload_time: Duration,
     /// What operators and probes use to find the operation, such as its references and stamp.
     pub details: Option<Arc<RequestDetails>>,
 }
@@ -51,8 +56,8 @@ pub struct Claim {
     pub request: ClaimRequest,
     /// The fencing token of this claim.
     pub token: ClaimToken,
-    /// The record that this claim takes over. It is either marked unknown or a claim whose lease
-    /// has expired, and is restored if this claim is released.
+    /// The record that this claim takes over, which is restored if this claim is released. It has
+    /// an unknown outcome, or is the completed record whose window this claim ends.
     pub previous: Option<Box<Record>>,
 }
 
@@ -74,7 +79,9 @@ impl ClaimRequest {
         // A takeover overwrites the previous record, so its details are carried over. The retry
         // inherits those that it lacks, such as a request ID from a header that it omitted. It also
         // keeps the arrival time of the first attempt, because a probe looks for that attempt.
+        // Another operation inherits nothing, or a probe would take the earlier one for it.
         if let Some(previous) = &previous
+            && self.difference_from(previous).is_none()
             && let Some(own_details) = &self.details
         {
             let earlier_details = previous.details.clone().unwrap_or_default();
@@ -88,6 +95,25 @@ impl ClaimRequest {
             token,
             previous,
         }
+    }
+
+    /// Returns how this request's other headers differ from those of the request in `record`.
+    pub fn difference_from(&self, record: &Record) -> Option<Difference> {
+        self.other_headers?.difference_from(record.other_headers()?)
+    }
+
+    /// Returns whether this request has no key, and is another operation than the one in `record`.
+    pub fn is_other_operation(&self, record: &Record) -> bool {
+        self.window.is_some() && self.difference_from(record) == Some(Difference::Operation)
+    }
+
+    /// Returns how long the completed record of a `request-hash` key is kept.
+    ///
+    /// A retry is recognized only once its whole body has arrived, which takes about as long as it
+    /// took the first time. That time must not count against the window.
+    pub fn extended_window(&self) -> Option<Duration> {
+        let extended = self.window?.saturating_add(self.upload_time);
+        Some(extended.min(self.retention))
     }
 
     /// Replaces the record ID, fingerprint and caller tag with their HMACs, if `store.hash_key` is
@@ -132,7 +158,7 @@ impl Claim {
             State::Claimed | State::Unknown { .. } => self.details.clone(),
         };
 
-        Record {
+        let mut record = Record {
             token: self.token,
             fingerprint: self.fingerprint,
             caller: self.caller,
@@ -142,7 +168,15 @@ impl Claim {
             route: self.route.clone(),
             details,
             state,
+        };
+
+        // Without a key, even the absence of a header tells this operation from the next one.
+        if let Some(hashes) = self.other_headers
+            && (self.window.is_some() || !hashes.is_empty())
+        {
+            record.set_other_headers(hashes);
         }
+        record
     }
 
     /// Returns the write that acquires the claim.
@@ -161,7 +195,7 @@ impl Claim {
         match disposition {
             Disposition::Complete(response) => {
                 let mut record = self.record(State::Completed(response));
-                if let Some(window) = self.window {
+                if let Some(window) = self.extended_window() {
                     record.retention = window;
                 }
                 Write::Complete(record)
@@ -275,6 +309,57 @@ mod tests {
             (claim.finish(Disposition::Complete(response)), window),
         ] {
             assert_eq!(write.record().unwrap().retention, retention, "{write:?}");
+        }
+    }
+
+    #[test]
+    fn upload_extends_the_window_up_to_the_retention() {
+        let extended = |upload_seconds| {
+            let request = ClaimRequest {
+                window: Some(Duration::from_secs(10)),
+                upload_time: Duration::from_secs(upload_seconds),
+                retention: Duration::from_secs(60),
+                ..samples::claim_request(&samples::policy())
+            };
+            request.extended_window().unwrap().as_secs()
+        };
+
+        assert_eq!([0, 25, 51].map(extended), [10, 35, 60]);
+    }
+
+    #[test]
+    fn record_with_a_key_has_other_headers_only_if_its_request_had_some() {
+        let is_stored = |window, operation| {
+            let mut claim = samples::claim(1, &samples::policy());
+            claim.request.window = window;
+            claim.request.other_headers = Some(samples::other_headers(operation));
+
+            let record = claim.record(State::Completed(StoredResponse::cancellation()));
+            assert_eq!(record.details.is_some(), record.other_headers().is_some());
+            record.details.is_some()
+        };
+
+        assert!(!is_stored(None, 0));
+        assert!(is_stored(None, 1));
+        assert!(is_stored(Some(Duration::from_secs(10)), 0));
+    }
+
+    #[test]
+    fn only_a_retry_inherits_from_the_record_that_it_takes_over() {
+        let request = |operation| ClaimRequest {
+            other_headers: Some(samples::other_headers(operation)),
+            details: Some(Arc::default()),
+            ..samples::claim_request(&samples::policy())
+        };
+        let first = request(1).to_claim(ClaimToken([1; 16]), None);
+
+        for (operation, inherits) in [(1, true), (2, false)] {
+            let previous = Some(Box::new(first.record(State::Claimed)));
+            let claim = request(operation).to_claim(ClaimToken([2; 16]), previous);
+
+            let record = claim.record(State::Claimed);
+            assert_eq!(record.other_headers(), claim.other_headers.as_ref());
+            assert_eq!(record.details.unwrap().first_started_at.is_some(), inherits);
         }
     }
 

@@ -8,9 +8,12 @@
 //! The proxy only logs the answer.
 
 use super::swap::Write;
-use crate::idempotency::record::{
-    Record, Resolver, State,
-    response::{StoredBody, StoredResponse},
+use crate::idempotency::{
+    identity::other_headers::Difference,
+    record::{
+        Record, Resolver, State,
+        response::{StoredBody, StoredResponse},
+    },
 };
 
 /// How the outcome of a late request compares with the current record.
@@ -70,6 +73,13 @@ fn classify_late_completion(late: &Record, current: &Record) -> LateOutcome {
         return LateOutcome::WronglyCancelled;
     }
 
+    // The record belongs to another operation without a key, which has ended this one's window.
+    if let (Some(own), Some(other)) = (late.other_headers(), current.other_headers())
+        && other.difference_from(own) == Some(Difference::Operation)
+    {
+        return LateOutcome::Consistent;
+    }
+
     // The late request was executed. If no resolver wrote the record, another request has claimed
     // the key.
     let Some(resolver) = current.token.resolver() else {
@@ -106,7 +116,7 @@ mod tests {
     use super::*;
     use crate::idempotency::{
         Claim, ClaimToken, Disposition, NotStored, UnknownReason,
-        samples::{claim, policy},
+        samples::{claim, other_headers, policy},
     };
 
     fn sample_claim() -> Claim {
@@ -134,6 +144,24 @@ mod tests {
         sample_claim()
             .record(State::Claimed)
             .resolved(token, no_response)
+    }
+
+    #[test]
+    fn completion_that_is_repeated_after_its_window_has_ended_is_no_duplicate() {
+        let with_headers = |owner, operation| {
+            let mut claim = claim(owner, &policy());
+            claim.request.other_headers = Some(other_headers(operation));
+            claim
+        };
+        let late = with_headers(1, 1).finish(Disposition::Complete(response(201, "paid")));
+
+        for (operation, expected) in [
+            (1, LateOutcome::MayHaveRunTwice),
+            (2, LateOutcome::Consistent),
+        ] {
+            let current = with_headers(2, operation).record(State::Claimed);
+            assert_eq!(classify_late_outcome(&late, &current), expected);
+        }
     }
 
     #[test]

@@ -30,7 +30,7 @@ pub enum Rejection {
     CallerUnverified(TokenRejection),
     /// The JWT verification keys are unavailable, or the `forward-auth` lookup failed.
     IdentityUnavailable(IdentityFailure),
-    /// The key was first used with a different credential or tenant header.
+    /// The key was first used with a different credential, tenant header or session.
     CallerChanged,
     /// The request is malformed, or ambiguous in a way that could hide the key or the caller.
     RequestInvalid(InvalidRequest),
@@ -53,6 +53,10 @@ pub enum Rejection {
         /// When the first request arrived, or `None` if the record is unreadable.
         since: Option<WallMillis>,
     },
+    /// While this retry without a key was waiting, another operation replaced the record of the
+    /// first request. What became of that request can no longer be told.
+    #[strum(serialize = "outcome-unknown")]
+    WindowEnded,
     /// The first request was executed, but its response was not stored.
     ResponseNotStored {
         /// The status of the first response, if known.

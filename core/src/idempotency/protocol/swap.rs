@@ -80,8 +80,9 @@ pub enum Expect {
     /// Used to claim the key again after a probe reports "not executed". Any write restarts this
     /// time, so a record that was rewritten after the probe was sent does not satisfy it.
     UnknownFor(ClaimToken, Duration),
-    /// The record has this token and is completed. Used only for an operator's verdict on a
-    /// [stored error](super::operator::Seen::StoredError).
+    /// The record has this token and is completed. Used for an operator's verdict on a
+    /// [stored error](super::operator::Seen::StoredError), and for the claim that
+    /// [ends a window](super::decide::Decision::EndWindow).
     Completed(ClaimToken),
     /// The record has this token, in any state including completed. Used only for an operator's
     /// release.
@@ -120,8 +121,8 @@ impl Expect {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub enum Write {
-    /// Creates a claim. Valid with `Absent`, or with `OutcomeUnknown` or `UnknownFor` to replace a
-    /// record whose outcome is unknown.
+    /// Creates a claim. Valid with `Absent`, with `OutcomeUnknown` or `UnknownFor` to replace a
+    /// record whose outcome is unknown, and with `Completed` to end a window.
     Claim(Record),
     /// Extends the lease. Valid with `HeldBy`, until the outcome becomes unknown.
     Renew(Record),
@@ -217,7 +218,7 @@ impl Write {
 pub enum WriteKind {
     /// Claims a key that has no record.
     Claim,
-    /// Replaces an unknown outcome with a new claim.
+    /// Replaces an unknown outcome with a new claim, or ends a window with one.
     Takeover,
     /// The holder extends its lease.
     Renewal,
@@ -457,9 +458,10 @@ impl Transition {
             // A completed record never changes without getting another token, so the swap finds the
             // very response that the operator has judged.
             Expect::Completed(_) => match write {
+                Claim(_) => allow(Kind::Takeover, &[Completed]),
                 Complete(_) => allow(Kind::Resolution, &[Completed]),
                 Delete => allow(Kind::OperatorRelease, &[Completed]),
-                Claim(_) | Renew(_) | MarkUnknown(_) | Restore(_) => forbid(),
+                Renew(_) | MarkUnknown(_) | Restore(_) => forbid(),
             },
 
             Expect::AnyState(_) => match write {

@@ -42,7 +42,7 @@ use http::{HeaderName, HeaderValue, Method, StatusCode};
 
 use super::{
     ClaimToken, Record, RecordSummary, RouteName, State, StateKind, UnknownReason, WallMillis,
-    details::{MAX_REFERENCES, Reference, References, RequestDetails},
+    details::{AttemptHeaders, MAX_REFERENCES, Reference, References, RequestDetails},
     response::{HeaderList, NotStored, StoredBody, StoredResponse},
 };
 use crate::idempotency::{
@@ -50,6 +50,7 @@ use crate::idempotency::{
         caller::{CallerTag, RecordId},
         fingerprint::Fingerprint,
         keyring::KeyId,
+        other_headers::{HeaderFilter, HeaderHash, OtherHeaders},
         stamp::Stamp,
     },
     protocol::swap::{Header, RecordPhase},
@@ -66,8 +67,8 @@ pub const HEADER_LEN: usize = 123;
 /// encrypted references. [`decode_summary`] needs no more.
 pub const SUMMARY_LEN: usize = 4096;
 
-/// How many bytes later releases may append to the request details, as
-/// [`RequestDetails::later_fields`]. [`SUMMARY_LEN`] leaves room for them.
+/// How many bytes may follow the references in the request details: the other headers and
+/// [`RequestDetails::later_fields`] together. [`SUMMARY_LEN`] leaves room for them.
 pub const MAX_LATER_FIELDS_LEN: usize = 256;
 
 const FINGERPRINT_OFFSET: usize = 50;
@@ -112,6 +113,10 @@ const REASON_INTERNAL_ERROR: u8 = 6;
 
 const REFERENCES_PLAIN: u8 = 0;
 const REFERENCES_ENCRYPTED: u8 = 1;
+
+/// The start of the field with the other headers: its type, and the length of the rest. Most
+/// records omit the field, so this tells it from one that a later release has added.
+const OTHER_HEADERS_START: [u8; 2] = [b'H', 112];
 
 /// The status of a response that has none, because its record was resolved without a response.
 const NO_STATUS: u16 = 0;
@@ -359,6 +364,7 @@ fn put_length(out: &mut Vec<u8>, mut length: usize) {
 /// time of the first attempt, if this record took over an earlier one
 /// flag that says whether the references are encrypted
 /// references (length, bytes)
+/// other headers, if any (type, length, claim token, four hashes, filter)
 /// fields of later releases, up to the end
 /// ```
 fn encode_details(details: &RequestDetails) -> Vec<u8> {
@@ -386,8 +392,30 @@ fn encode_details(details: &RequestDetails) -> Vec<u8> {
         }
     }
 
+    if let Some(other_headers) = &details.other_headers {
+        put_other_headers(&mut out, other_headers);
+    }
+
     out.extend_from_slice(&details.later_fields);
     out
+}
+
+fn put_other_headers(out: &mut Vec<u8>, AttemptHeaders { token, hashes }: &AttemptHeaders) {
+    let OtherHeaders {
+        operation,
+        user,
+        session,
+        credentials,
+        filter,
+    } = hashes;
+
+    out.extend_from_slice(&OTHER_HEADERS_START);
+    out.extend_from_slice(&token.0);
+    for hash in [operation, user, session, credentials] {
+        out.extend_from_slice(&hash.rules);
+        out.extend_from_slice(&hash.values);
+    }
+    out.extend_from_slice(&filter.0);
 }
 
 /// Like [`put_bytes`], where an empty value stands for `None`.
@@ -530,6 +558,31 @@ impl Reader {
             Ok(name) => Ok(RouteName::from(name)),
             Err(_) => Err(DecodeError::Corrupt("route name is not UTF-8")),
         }
+    }
+
+    /// Reads the other headers, if they are the next field.
+    fn other_headers(&mut self) -> Result<Option<AttemptHeaders>, DecodeError> {
+        if !self.rest.starts_with(&OTHER_HEADERS_START) {
+            return Ok(None);
+        }
+        self.rest.advance(OTHER_HEADERS_START.len());
+
+        let token = ClaimToken(self.array()?);
+        let hashes = OtherHeaders {
+            operation: self.header_hash()?,
+            user: self.header_hash()?,
+            session: self.header_hash()?,
+            credentials: self.header_hash()?,
+            filter: HeaderFilter(self.array()?),
+        };
+        Ok(Some(AttemptHeaders { token, hashes }))
+    }
+
+    fn header_hash(&mut self) -> Result<HeaderHash, DecodeError> {
+        Ok(HeaderHash {
+            rules: self.array()?,
+            values: self.array()?,
+        })
     }
 
     fn status(&mut self) -> Result<Option<StatusCode>, DecodeError> {
@@ -816,6 +869,7 @@ fn decode_details(bytes: Bytes) -> Result<RequestDetails, DecodeError> {
     if reader.rest.len() > MAX_LATER_FIELDS_LEN {
         return Err(INVALID_DETAILS);
     }
+    let other_headers = reader.other_headers()?;
     let later_fields = reader.rest.to_vec();
 
     Ok(RequestDetails {
@@ -825,6 +879,7 @@ fn decode_details(bytes: Bytes) -> Result<RequestDetails, DecodeError> {
         references,
         stamp,
         first_started_at,
+        other_headers,
         later_fields,
     })
 }

@@ -1,14 +1,15 @@
 //! The request details in a record, which let an operator or a probe find the operation in other
 //! systems.
 //!
-//! A probe depends on the stamp and the time of the first attempt. The other details come from the
-//! client, and no decision to execute or replay depends on them.
+//! A probe depends on the stamp and the time of the first attempt, and a retry is compared with the
+//! other headers. No decision to execute or replay depends on the remaining details.
 
 use std::sync::Arc;
 
 use http::Method;
 
-use crate::idempotency::identity::stamp::Stamp;
+use super::ClaimToken;
+use crate::idempotency::identity::{other_headers::OtherHeaders, stamp::Stamp};
 
 /// The maximum number of references in a record.
 pub const MAX_REFERENCES: usize = 8;
@@ -40,9 +41,21 @@ pub struct RequestDetails {
     /// After a takeover, when the record's first attempt arrived, in milliseconds since the Unix
     /// epoch.
     pub first_started_at: Option<u64>,
+    /// Read this with [`Record::other_headers`](super::Record::other_headers).
+    pub other_headers: Option<AttemptHeaders>,
     /// Fields that a newer release of oncegate has written, and that this one cannot interpret.
     /// They are copied unchanged to every record that replaces this one.
     pub later_fields: Vec<u8>,
+}
+
+/// The other headers of one attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct AttemptHeaders {
+    /// The token of that attempt's record. A release that does not know this field copies it to
+    /// the record of the next attempt, which has another token.
+    pub token: ClaimToken,
+    /// The hashes of the headers.
+    pub hashes: OtherHeaders,
 }
 
 /// The references of one record.
@@ -70,7 +83,8 @@ impl RequestDetails {
     /// Returns the details that a completed record keeps, or `None` if it keeps nothing.
     ///
     /// Almost all records in a store are completed, so their size matters most. They keep only
-    /// `later_fields` and what the route has opted into: its references and the stamp.
+    /// `other_headers`, `later_fields` and what the route has opted into: its references and the
+    /// stamp.
     pub(crate) fn after_completion(&self) -> Option<Arc<Self>> {
         let references = if let References::Plain(list) = &self.references {
             let kept = list
@@ -84,6 +98,7 @@ impl RequestDetails {
         let kept = Self {
             references,
             stamp: self.stamp,
+            other_headers: self.other_headers,
             later_fields: self.later_fields.clone(),
             ..Self::default()
         };
@@ -118,6 +133,7 @@ impl RequestDetails {
             references: self.references.inheriting(&earlier.references),
             stamp,
             first_started_at: Some(first_started_at),
+            other_headers: None,
             later_fields: earlier.later_fields.clone(),
         }
     }

@@ -41,6 +41,8 @@ enum Replaces {
     Unknown,
     /// The claim is a takeover of an unknown outcome that a probe has found to be not executed.
     ProbedUnknown,
+    /// The claim ends the window of another operation without a key.
+    Completed,
 }
 
 impl Replaces {
@@ -51,6 +53,8 @@ impl Replaces {
             // Only a takeover after a probe requires the outcome to have been unknown for a minimum
             // time, which is `probe.settle`.
             Self::ProbedUnknown
+        } else if let Expect::Completed(_) = expect {
+            Self::Completed
         } else {
             Self::Unknown
         }
@@ -235,6 +239,10 @@ impl<'a> RecordIo<'a> {
         let refusal = match self.apply_limits(&mut held, key_quota) {
             Ok(kind) => {
                 if held.guard.register(kind) {
+                    let Operation { context, route, .. } = *self.operation;
+                    let observations = context.config.observations(route);
+                    observations.record_claim(held.guard.claim(), self.operation.other_headers());
+
                     let follows_probe = held.replaces == Replaces::ProbedUnknown;
                     return Handover::Ready {
                         guard: held.guard,
@@ -267,13 +275,14 @@ impl<'a> RecordIo<'a> {
         held.guard.ensure_permit(context, route)?;
 
         let quota_before = mem::replace(key_quota, KeyQuota::Exempt);
+        let is_new_operation = matches!(held.replaces, Replaces::Nothing | Replaces::Completed);
+        if is_new_operation && quota_before == KeyQuota::Due {
+            self.count_new_key()?;
+        }
+
         let resolved_by = match held.replaces {
-            Replaces::Nothing => {
-                if quota_before == KeyQuota::Due {
-                    self.count_new_key()?;
-                }
-                return Ok(ClaimKind::New);
-            }
+            Replaces::Nothing => return Ok(ClaimKind::New),
+            Replaces::Completed => return Ok(ClaimKind::Takeover),
             Replaces::Unknown => ResolvedBy::Retry,
             Replaces::ProbedUnknown => ResolvedBy::Probe,
         };
@@ -452,7 +461,7 @@ impl<'a> RecordIo<'a> {
         let token = resolution_token(Resolver::Probe);
         let mut resolved = record.resolved(token, response);
 
-        let window = self.operation.claim_request.window;
+        let window = self.operation.claim_request.extended_window();
         resolved.retention = window.unwrap_or(record.retention);
 
         let write = Write::Complete(resolved);

@@ -224,12 +224,14 @@ mod tests {
             id: RecordId([1; 32]),
             fingerprint: Fingerprint([3; 32]),
             caller: CallerTag([4; 32]),
+            other_headers: None,
             route: RouteName::from("r"),
             started_at: WallMillis(0),
             details: None,
             lease: LEASE,
             retention: 100 * LEASE,
             window: None,
+            upload_time: Duration::ZERO,
         };
         request.to_claim(ClaimToken([2; 16]), None)
     }

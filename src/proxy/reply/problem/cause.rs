@@ -57,6 +57,9 @@ pub(super) fn rejection(
         Rejection::OutcomeUnknown { since: None } => {
             Fault::StoreError.because("the record is unreadable")
         }
+        Rejection::WindowEnded => {
+            Cause::no_fault("a request with other headers has replaced the record")
+        }
         Rejection::ResponseNotStored { .. } => {
             Cause::no_fault("the response cannot be replayed to this request")
         }

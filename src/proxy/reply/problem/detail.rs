@@ -35,12 +35,16 @@ pub(super) const LOGGED_OUT: &str = "The upstream server reports that the caller
 
 pub(super) const KEY_REUSED: &str = "This idempotency key was already used for a request that may \
      have been executed, and that differs in its method, host, path, query or body, or in a header \
-     such as Content-Type. Resend that request unchanged to get its result. Use a new key only for \
-     a separate, additional operation, or if that result is the API's own 4xx, marked executed or \
-     replayed, that the API defines as having had no effect.";
+     such as Content-Type or X-Dry-Run. Resend that request unchanged to get its result. Use a new \
+     key only for a separate, additional operation, or if that result is a dry run's, or is the \
+     API's own 4xx, marked executed or replayed, that the API defines as having had no effect.";
 
 pub(super) const IN_PROGRESS: &str = "An earlier request with this idempotency key is still in \
      progress. Retry later with the same key to get its response.";
+
+pub(super) const WINDOW_ENDED: &str = "An earlier, identical request may have been executed, but a \
+     request with other headers has since replaced its record. This request was not executed. \
+     Check the result through the API before sending it again.";
 
 pub(super) const CANCELLED: &str = "The operation with this idempotency key was cancelled. It was \
      not executed, and a retry will not execute it. Use a new key to start the operation again.";
@@ -251,9 +255,10 @@ pub(super) fn caller_changed(policy: &Policy, headers: &HeaderMap) -> String {
     };
 
     format!(
-        "This idempotency key was first used with {cookies}a different credential, or with \
-         {cause}. This request was not executed, but the first one may have been. Retry with the \
-         original headers, or check the result through the API before using a new key."
+        "This idempotency key was first used with {cookies}a different credential, user or \
+         session, or with {cause}. This request was not executed, but the first one may have been. \
+         Retry with the original headers, or check the result through the API before using a new \
+         key."
     )
 }
 

@@ -18,7 +18,9 @@ use std::pin::pin;
 
 use oncegate_core::{
     data_loss::{deletion::Completed, partition::Preconditions},
-    idempotency::{Record, RecordId, State, WriteKind, protocol::swap::Predicate, record::codec},
+    idempotency::{
+        Record, RecordId, RecordPhase, State, WriteKind, protocol::swap::Predicate, record::codec,
+    },
 };
 
 use super::{
@@ -88,9 +90,7 @@ impl RedisBackend {
         };
 
         let (WriteKind::Claim, Some(row)) = (change.kind, &change.row) else {
-            // This is a takeover. It replaces a record, which the `SET NX` of a new claim cannot.
-            // `update` writes it and waits for the replicas.
-            return Box::pin(self.update(key, sender, when, change)).await;
+            return Box::pin(self.take_over(key, sender, when, change)).await;
         };
         let written_on = self
             .write_new_claim(key, sender, row, preconditions)
@@ -105,6 +105,24 @@ impl RedisBackend {
         {
             self.monitor
                 .track_claim(&key.id, connection, row.record.retention);
+        }
+        Ok(written)
+    }
+
+    /// Replaces a record with a claim, which `SET NX` cannot do, and waits for the replicas.
+    async fn take_over(
+        &self,
+        key: &RecordKey<'_>,
+        sender: CommandSender<'_>,
+        when: &Predicate,
+        change: &Change<'_>,
+    ) -> Result<Written, StoreError> {
+        let written = self.update(key, sender, when, change).await?;
+
+        // An unknown outcome is in the index already, but a completed record has left it.
+        let replaces_completed = when.phases.contains(&RecordPhase::Completed);
+        if replaces_completed && is_change_stored(&key.id, &written, change) {
+            self.index.add(key).await;
         }
         Ok(written)
     }

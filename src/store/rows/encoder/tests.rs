@@ -317,6 +317,7 @@ fn with_longest_details(state: State) -> Record {
             field_hash: [2; 4],
         }),
         first_started_at: Some(3),
+        other_headers: None,
         later_fields: vec![9; codec::MAX_LATER_FIELDS_LEN],
     };
 

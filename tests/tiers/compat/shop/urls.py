@@ -33,6 +33,15 @@ def rotate_opaque_token(request):
     return Response({"token": Token.objects.create(user=request.user).key})
 
 
+def start_session(request, member):
+    request.session["member"] = member
+    return JsonResponse({})
+
+
+def member_payments(request):
+    return JsonResponse({"member": request.session["member"], "id": pay()}, status=201)
+
+
 def stripe_charges(request):
     return JsonResponse({"object": "charge", "amount": int(request.POST["amount"]), "id": pay()})
 
@@ -63,6 +72,8 @@ urlpatterns = [
     path("token", TokenObtainPairView.as_view()),
     path("token/refresh", TokenRefreshView.as_view()),
     path("token/opaque", rotate_opaque_token),
+    path("session/<member>", start_session),
+    path("session-payments", member_payments),
     path("v1/charges", stripe_charges),
     path("v1/files", stripe_files),
     path("", aws),

@@ -7,6 +7,7 @@ mod key_reuse;
 mod key_sources;
 mod key_validation;
 mod keyless_route;
+mod other_headers;
 mod record_identity;
 mod route_fields;
 mod trailing_slash;

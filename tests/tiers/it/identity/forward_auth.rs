@@ -540,7 +540,7 @@ fn commands_take_the_identity_as_an_argument() {
         .to_owned();
     assert!(show_record(&proxy, &[]).stderr.contains("--identity"));
     assert!(
-        show_record(&proxy, &["--identity", "1"])
+        show_record(&proxy, &["--identity", "2"])
             .stdout
             .contains(&record_id)
     );
@@ -559,7 +559,7 @@ fn commands_take_the_identity_as_an_argument() {
         "X-Org: o",
     ];
     assert!(run_cli(&args).stdout.contains("--identity"));
-    args.extend(["--identity", "1"]);
+    args.extend(["--identity", "2"]);
     let report = run_cli(&args).stdout;
     assert!(
         report.contains(&record_id) && report.contains("differs in x-org"),

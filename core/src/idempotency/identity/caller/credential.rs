@@ -12,7 +12,7 @@ use super::{
 use crate::idempotency::{
     message::{
         FieldSource, Message,
-        request::{single_header, trim_ows},
+        request::{at_most_one, single_header, trim_ows},
     },
     policy::{ScopeRules, ScopeSource},
 };
@@ -242,35 +242,36 @@ fn single_parameter(
     }
 }
 
-/// Returns the value of a cookie (RFC 6265 §4.2), and fails if it is repeated in any `Cookie`
-/// header.
+pub(crate) struct Cookie<'a> {
+    pub(crate) name: &'a [u8],
+    pub(crate) value: &'a [u8],
+}
+
+/// Returns the cookies in all `Cookie` headers (RFC 6265 §4.2).
 ///
-/// A name without `=`, or with whitespace before `=`, also matches. Some servers accept those
-/// forms, so a repetition must not go undetected.
+/// A name without `=`, or with whitespace before `=`, counts too. Some servers accept those forms,
+/// so a repetition must not go undetected.
+pub(crate) fn cookies(headers: &HeaderMap) -> impl Iterator<Item = Cookie<'_>> {
+    let lines = headers.get_all(header::COOKIE).iter();
+    let pairs = lines.flat_map(|line| line.as_bytes().split(|&byte| byte == b';'));
+
+    pairs.map(|pair| {
+        let mut halves = trim_ows(pair).splitn(2, |&byte| byte == b'=');
+        let name = trim_ows(halves.next().unwrap_or_default());
+        let value = halves.next().unwrap_or_default();
+        Cookie { name, value }
+    })
+}
+
+/// Returns the value of a cookie, and fails if it is repeated in any `Cookie` header.
 pub(super) fn single_cookie<'a>(
     headers: &'a HeaderMap,
     name: &str,
 ) -> Result<Option<&'a [u8]>, CallerError> {
-    let cookies = headers
-        .get_all(header::COOKIE)
-        .iter()
-        .flat_map(|line| line.as_bytes().split(|&byte| byte == b';'));
-
-    let mut found = None;
-    for cookie in cookies {
-        let mut halves = trim_ows(cookie).splitn(2, |&byte| byte == b'=');
-        let cookie_name = halves.next().unwrap_or_default();
-        if trim_ows(cookie_name) != name.as_bytes() {
-            continue;
-        }
-
-        if found.is_some() {
-            return Err(CallerError::RepeatedCookie);
-        }
-        let value = halves.next().unwrap_or_default();
-        found = Some(value);
-    }
-    Ok(found)
+    let values = cookies(headers)
+        .filter(|cookie| cookie.name == name.as_bytes())
+        .map(|cookie| cookie.value);
+    at_most_one(values).map_err(|_| CallerError::RepeatedCookie)
 }
 
 /// Joins all `Cookie` headers into one value, because HTTP/2 clients may split them.

@@ -46,7 +46,7 @@ const CSRF_WORDS: &[&str] = &["antiforgery", "csrf", "nonce", "requesttoken", "x
 
 /// Whole names that look like credentials, but that a tool adds unasked and that say nothing about
 /// the user. Adding one changes caller tags, as `docs/upgrading.md` allows.
-const TOOL_HEADERS: &[&str] = &[
+pub(crate) const TOOL_HEADERS: &[&str] = &[
     "postman-token",
     "x-vercel-proxy-signature",
     "x-vercel-proxy-signature-ts",

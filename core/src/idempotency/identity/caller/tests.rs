@@ -315,7 +315,7 @@ fn debug_output_shows_no_digest() {
     assert_eq!(
         shown,
         "Caller { identity: CallerId(…), tag: CallerTag(…), by_unverified_jwt: false, is_verified: \
-         false, has_trusted_header: false, uniqueness: Caller }"
+         false, has_trusted_header: false, sharing: Credential, uniqueness: Caller }"
     );
 }
 

@@ -1,5 +1,6 @@
 //! Caller identities that the `jwt` and `tls` modules or the upstream have verified.
 
+use super::sharing::is_guest_id;
 use crate::idempotency::identity::digest::Digest;
 
 /// The verified credentials of a request.
@@ -13,17 +14,24 @@ pub struct VerifiedIdentity {
     pub upstream: Option<UpstreamIdentity>,
 }
 
-/// A hash of the ID that the upstream reported for a caller.
+/// The ID that the upstream reported for a caller.
 #[derive(Clone, Copy, PartialEq, Eq, derive_more::Debug)]
 #[debug("UpstreamIdentity(…)")]
-pub struct UpstreamIdentity(pub(crate) [u8; 32]);
+pub struct UpstreamIdentity {
+    pub(super) hash: [u8; 32],
+    pub(super) is_guest: bool,
+}
 
 impl UpstreamIdentity {
     /// Hashes `id`: a header value, the content of a JSON string, or the digits of a JSON integer.
     pub fn new(id: &str) -> Self {
         let mut digest = Digest::new("oncegate/upstream-identity/v1");
         digest.part(id.as_bytes());
-        Self(digest.finish())
+
+        Self {
+            hash: digest.finish(),
+            is_guest: is_guest_id(id.as_bytes()),
+        }
     }
 }
 

@@ -1,11 +1,13 @@
 //! Tests for the acquisition state machine. `tests/tiers/model` checks its behaviour under
 //! concurrency.
 
+mod other_operation;
+
 use http::StatusCode;
 
 use super::*;
 use crate::idempotency::{
-    CallerTag, Fingerprint, State, StoredBody, UnknownReason,
+    CallerTag, Fingerprint, OtherHeaders, State, StoredBody, UnknownReason,
     policy::{InFlight, OnUnknown, Preset},
     samples,
 };
@@ -51,6 +53,7 @@ struct Request {
     exceeded_limit: Option<Overload>,
     upstream: UpstreamAccess,
     window: Option<Duration>,
+    other_headers: Option<OtherHeaders>,
 }
 
 impl Request {
@@ -72,6 +75,7 @@ impl Request {
             exceeded_limit: None,
             upstream: UpstreamAccess::Up,
             window: None,
+            other_headers: None,
         }
     }
 
@@ -111,6 +115,7 @@ impl Request {
     fn after(&mut self, elapsed: Duration, event: Event) -> Step {
         let request = ClaimRequest {
             window: self.window,
+            other_headers: self.other_headers,
             ..samples::claim_request(&self.policy)
         };
         let situation = Situation {

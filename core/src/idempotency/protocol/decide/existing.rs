@@ -1,7 +1,7 @@
 //! Decides what happens to a request whose key already has a record.
 //!
-//! A *retry* has the same caller tag and fingerprint as the record. The state of the record decides
-//! what it gets:
+//! A *retry* has the same caller tag, fingerprint and other headers as the record. The state of the
+//! record decides what it gets:
 //!
 //! | Record | Setting | Decision |
 //! |---|---|---|
@@ -11,16 +11,17 @@
 //! | Unknown outcome | `unknown = "retry"` | Take over. |
 //! | Unknown outcome | `unknown = "probe"` | Probe. |
 //!
-//! Any other request is rejected, with one exception for webhooks ([`on_mismatch`]).
+//! Any other request is rejected, with one exception for webhooks ([`on_mismatch`]) and one for
+//! requests without a key ([`on_other_operation`]).
 
 use std::time::Duration;
 
 use crate::idempotency::{
-    identity::{caller::CallerTag, fingerprint::Fingerprint},
+    identity::other_headers::Difference,
     policy::{InFlight, OnUnknown, Policy, probe_plan::ProbePlan},
-    protocol::{rejection::Rejection, swap::Expect},
+    protocol::{claim::ClaimRequest, rejection::Rejection, swap::Expect},
     record::{
-        State, StoredRecord, WallMillis,
+        Record, State, StoredRecord, WallMillis,
         response::{StoredBody, StoredResponse},
     },
 };
@@ -32,6 +33,13 @@ pub enum Decision {
     /// Take over the record with this precondition. Its outcome is unknown, and the route allows
     /// executing again.
     TakeOver(Expect),
+    /// Replace this completed record with a claim. The request has no key, and is another operation
+    /// with the same record ID.
+    ///
+    /// If the record were deleted first, a waiting retry of it could find the key free and execute
+    /// again. For the same reason, releasing the claim restores the record. Its `retention` here is
+    /// therefore the part of its window that was left.
+    EndWindow(Box<Record>),
     /// Wait for the execution in progress (`in_flight = "wait"`).
     Wait,
     /// Replay the stored response.
@@ -60,19 +68,23 @@ pub enum Settlement {
 }
 
 /// Decides the next step for a request that found another request's record.
-pub fn on_existing(
-    policy: &Policy,
-    caller: CallerTag,
-    fingerprint: Fingerprint,
-    current: &StoredRecord,
-) -> Decision {
+pub fn on_existing(policy: &Policy, request: &ClaimRequest, current: &StoredRecord) -> Decision {
     let record = &current.record;
 
-    if record.caller != caller {
+    if record.caller != request.caller {
         return on_mismatch(policy, current, Rejection::CallerChanged);
     }
-    if record.fingerprint != fingerprint {
+    if record.fingerprint != request.fingerprint {
         return on_mismatch(policy, current, Rejection::KeyReused);
+    }
+
+    match request.difference_from(record) {
+        Some(Difference::User) => return Decision::Reject(Rejection::CallerChanged),
+        Some(Difference::Operation) if request.window.is_some() => {
+            return on_other_operation(policy, current);
+        }
+        Some(Difference::Operation) => return Decision::Reject(Rejection::KeyReused),
+        None => {}
     }
 
     match &record.state {
@@ -104,6 +116,29 @@ fn on_mismatch(policy: &Policy, current: &StoredRecord, rejection: Rejection) ->
         State::Claimed | State::Unknown { response: None, .. } => match policy.unknown {
             OnUnknown::Retry => Decision::TakeOver(Expect::OutcomeUnknown(record.token)),
             OnUnknown::Hold | OnUnknown::Probe(_) => Decision::Reject(rejection),
+        },
+    }
+}
+
+/// Handles a request without a key that differs from the record's only in its other headers.
+///
+/// It may still be a retry in which an unknown hop has changed a header. It therefore executes only
+/// once the first request has completed, or if a retry would execute too.
+fn on_other_operation(policy: &Policy, current: &StoredRecord) -> Decision {
+    let record = &current.record;
+
+    match &record.state {
+        State::Completed(_) => Decision::EndWindow(Box::new(Record {
+            retention: record.retention.saturating_sub(current.idle),
+            ..record.clone()
+        })),
+        State::Claimed if !current.is_outcome_unknown() => on_in_flight(policy, record.started_at),
+        State::Claimed | State::Unknown { .. } => match policy.unknown {
+            OnUnknown::Hold | OnUnknown::Retry => on_unknown_outcome(policy, current),
+            // A probe is built from the request that sends it, so it may look for the wrong one.
+            OnUnknown::Probe(_) => Decision::Reject(Rejection::OutcomeUnknown {
+                since: Some(record.started_at),
+            }),
         },
     }
 }
@@ -192,7 +227,7 @@ impl Decision {
             Self::MarkUnknown | Self::Probe(_) | Self::Reject(Rejection::OutcomeUnknown { .. }) => {
                 local == LocalExecution::Persisting
             }
-            Self::Wait | Self::Replay(_) | Self::Reject(_) => false,
+            Self::EndWindow(_) | Self::Wait | Self::Replay(_) | Self::Reject(_) => false,
         };
 
         if is_in_progress {
@@ -211,8 +246,8 @@ mod tests {
 
     use super::{Settlement::Unsettled, *};
     use crate::idempotency::{
-        NotStored, Record, SwapResult, UnknownReason, policy::Preset, protocol::acquire::Event,
-        samples,
+        CallerTag, Fingerprint, NotStored, SwapResult, UnknownReason, policy::Preset,
+        protocol::acquire::Event, samples,
     };
 
     // `samples::claim` makes a claim's token from one of these bytes. The records have `OTHER`.
@@ -264,8 +299,7 @@ mod tests {
 
     /// Returns the decision for a request with the same caller and fingerprint as `current`.
     fn on_retry(policy: &Policy, current: &StoredRecord) -> Decision {
-        let record = &current.record;
-        on_existing(policy, record.caller, record.fingerprint, current)
+        on_existing(policy, &samples::claim_request(policy), current)
     }
 
     #[derive(Clone, Copy, Debug, strum::VariantArray)]
@@ -363,7 +397,12 @@ mod tests {
         }
 
         fn decide(&self, caller: CallerTag, fingerprint: Fingerprint) -> Decision {
-            on_existing(&self.policy, caller, fingerprint, &self.current)
+            let request = ClaimRequest {
+                caller,
+                fingerprint,
+                ..samples::claim_request(&self.policy)
+            };
+            on_existing(&self.policy, &request, &self.current)
         }
 
         fn expected(&self) -> Decision {

@@ -499,7 +499,7 @@ const TABLE: [(&str, [&str; 5]); 15] = [
     ("live lease, mine",         ["......", ".AAAAA", "......", "....A.", "......"]),
     ("expired lease, mine",      ["......", "..AAAA", "A.AAA.", "....A.", "......"]),
     ("unknown, mine",            ["......", "..AAAA", "A.A.A.", "....A.", "......"]),
-    ("completed, mine",          ["......", "..=...", "......", "....A.", "..A.A."]),
+    ("completed, mine",          ["......", "..=...", "......", "....A.", "A.A.A."]),
     ("old claim, other",         ["A.....", ".+++..", "......", "......", "......"]),
     ("old unknown, other",       ["A.....", ".+++..", "......", "......", "......"]),
     ("old completed, other",     ["A.....", ".+++..", "......", "......", "......"]),
@@ -818,7 +818,10 @@ fn realistic_writes(expect: Expect, newcomer: u8) -> [Write; 6] {
         Some(ClaimToken([owner, ..])) => owner,
         None => newcomer,
     };
-    let is_takeover = matches!(expect, Expect::OutcomeUnknown(_) | Expect::UnknownFor(..));
+    let is_takeover = matches!(
+        expect,
+        Expect::OutcomeUnknown(_) | Expect::UnknownFor(..) | Expect::Completed(_)
+    );
     let claimant = if is_takeover { newcomer } else { holder };
     // A restore puts back the record of another owner. Any other will do, so this takes the next.
     let previous_holder = if holder == THIRD { MINE } else { holder + 1 };
@@ -884,7 +887,7 @@ fn check_step(slot: &mut RecordSlot, step: &Step, now: StoreTime) -> TestCaseRes
 fn check_replacement(step: &Step, replaced: &StoredRecord) -> TestCaseResult {
     let record = &replaced.record;
 
-    // Only expiry or an operator removes a completed record.
+    // Only expiry, an operator or the end of its window removes a completed record.
     if record.state.is_completed() {
         prop_assert!(step.is_operator_delete() || step.expect == Expect::Completed(record.token));
     }

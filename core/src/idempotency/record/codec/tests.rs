@@ -9,7 +9,7 @@ use crate::idempotency::{
         details::{Reference, References, RequestDetails},
         response::set_trace_link,
     },
-    samples::record,
+    samples::{self, record},
 };
 
 /// The record ID for which the golden files were written.
@@ -222,6 +222,7 @@ fn format_of_request_details_is_stable() {
             field_hash: *b"hash",
         }),
         first_started_at: Some(0x0102),
+        other_headers: None,
         later_fields: b"\x05later".to_vec(),
     };
 
@@ -252,6 +253,41 @@ fn format_of_request_details_is_stable() {
     expected.extend(parts.concat());
 
     assert_eq!(encode_claimed_with(details), expected);
+}
+
+#[test]
+fn format_of_other_headers_is_stable() {
+    let hash = |rules: &[u8; 4], values: &[u8; 12]| HeaderHash {
+        rules: *rules,
+        values: *values,
+    };
+    let details = RequestDetails {
+        other_headers: Some(AttemptHeaders {
+            token: ClaimToken(*b"the claim token."),
+            hashes: OtherHeaders {
+                operation: hash(b"rul1", b"operation..."),
+                user: hash(b"rul2", b"user........"),
+                session: hash(b"rul3", b"session....."),
+                credentials: hash(b"rul4", b"credentials."),
+                filter: HeaderFilter([0xF1; 32]),
+            },
+        }),
+        later_fields: b"\x05later".to_vec(),
+        ..RequestDetails::default()
+    };
+
+    // The type `H` and the length 0x70 precede the token.
+    let field = [
+        &b"H\x70the claim token."[..],
+        b"rul1operation...rul2user........rul3session.....rul4credentials.",
+        &[0xF1; 32],
+    ]
+    .concat();
+    assert_eq!(field.len(), 2 + 0x70);
+
+    let encoded = encode_claimed_with(details.clone());
+    assert!(encoded.ends_with(&[&field, &details.later_fields[..]].concat()));
+    assert_eq!(decoded(encoded).unwrap().details, Some(Arc::new(details)));
 }
 
 #[test]
@@ -579,7 +615,8 @@ prop_compose! {
         references in any_references(),
         stamp in option::of(any_stamp()),
         first_started_at in any::<Option<u64>>(),
-        later_fields in vec(any::<u8>(), 0..8),
+        other_headers in option::of(any::<u8>()),
+        later_fields in vec(0..b'H', 0..8),
     ) -> RequestDetails {
         RequestDetails {
             method,
@@ -588,6 +625,10 @@ prop_compose! {
             references,
             stamp,
             first_started_at,
+            other_headers: other_headers.map(|byte| AttemptHeaders {
+                token: ClaimToken([byte; 16]),
+                hashes: samples::other_headers(byte),
+            }),
             later_fields,
         }
     }
