@@ -10,10 +10,7 @@ use http::{Request, Response, StatusCode, header, request::Parts};
 use http_body_util::BodyExt as _;
 use hyper::upgrade::OnUpgrade;
 use oncegate_core::{
-    idempotency::{
-        Admission, PassthroughReason, Rejection, RequestHead,
-        identity::caller::{PeerTrust, strip_untrusted_headers},
-    },
+    idempotency::{Admission, PassthroughReason, Rejection, RequestHead},
     routes::Routed,
 };
 
@@ -33,7 +30,7 @@ use super::{
     request::{
         RequestContext,
         client::ClientConnection,
-        is_trusted, path_and_query,
+        path_and_query,
         validate::{self, ProtocolError},
     },
     shadow::{self, AdmittedKey},
@@ -72,9 +69,8 @@ pub(crate) fn prepare<U: Upload>(
     let config = proxy.config.load_full();
     let cors = CorsRequest::prepare(&config.settings.cors, &mut request);
     let upgrade = passthrough::take_upgrade(&mut request);
-    let (mut parts, upload) = request.into_parts();
+    let (parts, upload) = request.into_parts();
 
-    remove_spoofed_headers(&config, &*client, &mut parts);
     identify::warn_if_ntlm(&parts.headers);
 
     let prepared = match validate::validate_head(&parts, proxy.pseudonym.as_str()) {
@@ -91,27 +87,6 @@ pub(crate) fn prepare<U: Upload>(
         })),
     };
     (prepared, cors)
-}
-
-/// Removes spoofed values of the headers that a scope lists as `trusted-header:NAME`. They identify
-/// the caller, so only a trusted proxy may set them. This applies on every route, because the
-/// upstream may trust them too.
-fn remove_spoofed_headers(
-    config: &ConfigSnapshot,
-    client: &dyn ClientConnection,
-    request: &mut Parts,
-) {
-    let trusted_headers = &config.settings.trusted_headers;
-    if trusted_headers.is_empty() {
-        return;
-    }
-
-    let peer = if is_trusted(config, client.peer()) {
-        PeerTrust::Trusted
-    } else {
-        PeerTrust::Untrusted
-    };
-    strip_untrusted_headers(&mut request.headers, trusted_headers, peer);
 }
 
 /// Routes the request and returns its response. Every error becomes a problem response.

@@ -1,4 +1,4 @@
-//! Reverse proxies between oncegate and the application, and nginx in front of oncegate.
+//! Reverse proxies between oncegate and the application, and in front of oncegate.
 
 use std::{fs, net::SocketAddr, path::Path, process::Command};
 
@@ -22,6 +22,11 @@ use crate::{
 };
 
 const GUIDE: &str = "docs/guides/reverse-proxies.md";
+
+const LOCAL_CLIENT: &str = "127.0.0.1";
+
+/// [`ReverseProxy::nginx_for_local_clients`] refuses this address, as it would a public one.
+const STRANGER: &str = "127.0.0.2";
 
 /// Returns a location that follows the systemd guide, for oncegate's socket in `dir`.
 pub(crate) fn socket_location(dir: &Path) -> String {
@@ -135,11 +140,49 @@ impl ReverseProxy {
                     "server app1 127.0.0.1:8000",
                     &servers.collect::<Vec<_>>().join("\n"),
                 );
-            fs::write(dir.join("haproxy.cfg"), config).unwrap();
-            let mut haproxy = tools::command("haproxy");
-            haproxy.args(["-db", "-q", "-n", "100", "-f", "haproxy.cfg"]);
-            haproxy
+            haproxy_command(dir, &config)
         })
+    }
+
+    /// Runs HAProxy in front of `target`. It gives the client's address in the header `name`.
+    fn haproxy_load_balancer(target: SocketAddr, name: &str) -> Self {
+        Self::start(|dir, address| {
+            let config = format!(
+                "listen front
+                    bind {address}
+                    mode http
+                    timeout connect 10s
+                    timeout client 10s
+                    timeout server 10s
+                    option forwardfor header {name}
+                    server next {target}\n"
+            );
+            haproxy_command(dir, &config)
+        })
+    }
+
+    /// Runs nginx as an API that only local clients may use. It believes the header `name`.
+    fn nginx_for_local_clients(application: &Upstream, name: &str) -> Self {
+        Self::nginx_location(&format!(
+            "location / {{
+                set_real_ip_from 127.0.0.1;
+                real_ip_header {name};
+                allow 127.0.0.1;
+                deny all;
+                proxy_pass {};
+            }}",
+            application.url()
+        ))
+    }
+
+    /// Returns the status of a GET that curl sends from the address `client`, with `options`.
+    fn status_for(&self, client: &str, options: &[&str]) -> String {
+        let mut curl = tools::command("curl");
+        curl.args(["-q", "-sS", "-o", "/dev/null", "-w", "%{http_code}"])
+            .args(["--interface", client])
+            .args(options)
+            .arg(format!("http://{}/connect", self.port.address));
+        tools::stdout(&mut curl)
     }
 
     fn envoy(application: &Upstream) -> Self {
@@ -177,6 +220,14 @@ impl ReverseProxy {
     pub(crate) fn oncegate(&self) -> ProxyBuilder {
         ProxyBuilder::new(&format!("http://{}", self.port.address))
     }
+}
+
+fn haproxy_command(dir: &Path, config: &str) -> Command {
+    fs::write(dir.join("haproxy.cfg"), config).unwrap();
+
+    let mut haproxy = tools::command("haproxy");
+    haproxy.args(["-db", "-q", "-n", "100", "-f", "haproxy.cfg"]);
+    haproxy
 }
 
 /// Starts an application that executes requests for `/drop` and then closes the connection.
@@ -386,6 +437,59 @@ fn nginx_recipes_apply_access_rules_to_the_clients_address() {
 
         let stranger = Req::get("/").header("x-forwarded-for", "127.0.0.1, 203.0.113.7");
         assert_eq!(proxy.send(&stranger).status, 403, "{file}");
+    }
+}
+
+#[test]
+fn local_page_stays_closed_behind_an_nginx_that_is_not_listed() {
+    for name in ["X-Forwarded-For", "X-Real-IP"] {
+        let application = application();
+        let api = ReverseProxy::nginx_for_local_clients(&application, name);
+        let proxy = api.oncegate().start();
+        let front = ReverseProxy::nginx_location(&format!(
+            "location / {{
+                proxy_pass http://{};
+                proxy_set_header {name} $remote_addr;
+            }}",
+            proxy.address().tcp()
+        ));
+
+        assert_eq!(front.status_for(STRANGER, &[]), "403", "{name}");
+        assert_eq!(front.status_for(LOCAL_CLIENT, &[]), "403", "{name}");
+        assert_eq!(application.requests().len(), 0);
+
+        let listed = proxy
+            .config
+            .clone()
+            .set("server", "trusted_proxies = ['127.0.0.1']");
+        proxy.reload(&listed).unwrap();
+
+        assert_eq!(front.status_for(STRANGER, &[]), "403", "{name}");
+        assert_eq!(front.status_for(LOCAL_CLIENT, &[]), "204", "{name}");
+        assert_eq!(application.requests().len(), 1);
+    }
+}
+
+#[test]
+fn connection_header_does_not_open_a_local_page_behind_a_listed_haproxy() {
+    for name in [
+        "X-Forwarded-For",
+        "X-Real-IP",
+        "X-Client-IP",
+        "True-Client-IP",
+    ] {
+        let application = application();
+        let api = ReverseProxy::nginx_for_local_clients(&application, name);
+        let proxy = api
+            .oncegate()
+            .set("server", "trusted_proxies = ['127.0.0.1']")
+            .start();
+        let front = ReverseProxy::haproxy_load_balancer(proxy.address().tcp(), name);
+
+        let options = ["-H", &format!("Connection: {name}")];
+        assert_eq!(front.status_for(STRANGER, &options), "403", "{name}");
+        assert_eq!(front.status_for(LOCAL_CLIENT, &options), "204", "{name}");
+        assert_eq!(application.requests().len(), 1);
     }
 }
 

@@ -95,6 +95,20 @@ fn explain_says_that_the_header_needs_a_trusted_peer() {
 }
 
 #[test]
+fn forwarding_header_in_scope_still_reveals_an_untrusted_proxy() {
+    let upstream = Upstream::payments();
+    let proxy = proxy_builder(&upstream, false)
+        .defaults("scope = ['trusted-header:X-Real-IP']")
+        .start();
+
+    proxy.send(&Req::get("/").header("X-Real-IP", "203.0.113.7"));
+
+    let received = upstream.last_request();
+    assert_eq!(received.headers("x-forwarded-for"), ["192.88.99.0"]);
+    assert_eq!(received.headers("x-real-ip"), ["192.88.99.0"]);
+}
+
+#[test]
 fn header_from_untrusted_peer_is_removed_on_all_routes() {
     let upstream = Upstream::payments();
     let proxy = proxy_builder(&upstream, false).start();
