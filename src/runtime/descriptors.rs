@@ -15,6 +15,7 @@ use rustix::{
     io::Errno,
     process::{Resource, getrlimit},
 };
+use tokio::sync::Notify;
 
 /// The `cause` for the access log.
 pub(crate) const EXHAUSTED: &str = "oncegate is out of file descriptors";
@@ -29,6 +30,8 @@ const SHORTAGE_DURATION: Duration = Duration::from_secs(4);
 
 static LAST_FAILURE: Mutex<Option<Instant>> = Mutex::new(None);
 
+static FAILURES: Notify = Notify::const_new();
+
 /// Returns whether `error` says that the process or the system has no descriptor left.
 pub(crate) fn is_exhaustion(error: &io::Error) -> bool {
     matches!(
@@ -41,7 +44,13 @@ pub(crate) fn is_exhaustion(error: &io::Error) -> bool {
 pub(crate) fn observe(error: &io::Error) {
     if is_exhaustion(error) {
         *LAST_FAILURE.lock() = Some(Instant::now());
+        FAILURES.notify_waiters();
     }
+}
+
+/// Waits until the descriptors next run out, so that the caller can give one up.
+pub(crate) async fn next_exhaustion() {
+    FAILURES.notified().await;
 }
 
 /// Returns how long ago the descriptors last ran out, if they ever have.

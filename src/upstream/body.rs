@@ -114,7 +114,7 @@ pub(crate) fn check_http2_end(body: &impl Body) -> Result<(), BoxError> {
 /// The body of an upstream response, with hop-by-hop headers removed from its trailers.
 ///
 /// It owns the connection. Reading the body to the end makes the connection available for reuse.
-/// Dropping it early closes an HTTP/1.1 connection or resets an HTTP/2 stream.
+/// Dropping it early gives up an HTTP/1.1 connection or resets an HTTP/2 stream.
 #[derive(Debug)]
 pub struct UpstreamBody {
     inner: Incoming,
@@ -169,6 +169,14 @@ impl UpstreamBody {
         // never left its pool, so dropping the stream is enough.
         if let Some(ConnectionKind::Http1(checkout)) = self.connection.take() {
             checkout.finish();
+        }
+    }
+}
+
+impl Drop for UpstreamBody {
+    fn drop(&mut self) {
+        if let Some(ConnectionKind::Http1(checkout)) = self.connection.take() {
+            checkout.abandon(self.inner.size_hint().exact());
         }
     }
 }

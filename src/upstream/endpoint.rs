@@ -26,7 +26,7 @@ use super::{
     Settings, Target,
     connect::{self, Transport},
     dns::HostName,
-    http1::{Http1Checkout, Http1Connection, Uploads, pool::Pool},
+    http1::{Http1Checkout, Http1Connection, LingerPolicy, Uploads, pool::Pool},
     http2::{Http2Connection, Http2Pool},
     passive_health::PassiveHealth,
 };
@@ -50,6 +50,8 @@ pub struct Endpoint {
     pub(super) tls: Option<tls::Client>,
     /// The idle HTTP/1.1 connections. The pool also has the address as text, for log messages.
     pub(super) pool: Arc<Pool>,
+    /// `None` if reuse is on.
+    pub(super) linger: Option<Arc<LingerPolicy>>,
     /// Protected requests get separate HTTP/2 connections. An upstream may close a connection after
     /// too many stream resets, so on a shared connection a client could break protected requests by
     /// cancelling unprotected ones.
@@ -87,6 +89,7 @@ impl Endpoint {
             host_override,
             http: settings.http,
             tls: settings.tls.clone(),
+            linger: LingerPolicy::new(&pool.address, settings, None),
             pool,
             http2_protected: Http2Pool::default(),
             http2_unprotected: Http2Pool::default(),
@@ -94,6 +97,14 @@ impl Endpoint {
             passive_health,
             check_requested: Notify::new(),
         }
+    }
+
+    /// Keeps what the endpoint for the same address among `previous` has learned about its server.
+    pub(super) fn succeeding(mut self, previous: &[Arc<Self>], settings: &Settings) -> Self {
+        if let Some(old) = previous.iter().find(|old| ***old == self) {
+            self.linger = LingerPolicy::new(&self.pool.address, settings, old.linger.as_deref());
+        }
+        self
     }
 
     pub(super) fn listed_by(mut self, name: &Arc<HostName>) -> Self {
@@ -226,7 +237,8 @@ impl Endpoint {
             self.prefers_http1.store(true, Relaxed);
         }
         let connection = Http1Connection::handshake(dialed.socket, uploads).await?;
-        let checkout = Http1Checkout::new(connection, &self.pool, purpose);
+        let checkout =
+            Http1Checkout::new(connection, &self.pool, purpose).with_linger(self.linger.as_ref());
         Ok(ConnectionKind::Http1(Box::new(checkout)))
     }
 

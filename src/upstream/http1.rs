@@ -10,29 +10,35 @@
 //!
 //! The connection is closed instead if sending fails, the body is dropped early, or the response
 //! forbids reuse. Dropping an [`Http1Connection`] closes its socket, even with a request in flight.
+//!
+//! Without reuse, one kind of server gets to close first: see [`linger`].
 
 mod connection;
 mod head_info;
+mod linger;
 pub(super) mod pool;
 pub(super) mod tracked_io;
 mod uploads;
 
 use std::{
+    mem,
     sync::{Arc, Weak},
     time::Duration,
 };
 
 use http::{Request, Response, StatusCode};
 use http_body::Body as _;
+use http_body_util::{BodyExt, Full};
 use hyper::{body::Incoming, client::conn::TrySendError};
 
 use self::{
     connection::AfterResponse,
     head_info::{RequestInfo, ResponseInfo},
+    linger::Linger,
     pool::Pool,
     tracked_io::WriteTracker,
 };
-pub(super) use self::{connection::Http1Connection, uploads::Uploads};
+pub(super) use self::{connection::Http1Connection, linger::LingerPolicy, uploads::Uploads};
 use super::{
     ConnectionKind, ConnectionPurpose, IDLE_TIMEOUT, RequestBody, SendError, SendState,
     UpstreamBody,
@@ -67,6 +73,16 @@ fn unsent_error(request: Box<Request<RequestBody>>, reason: impl Into<BoxError>)
     }
 }
 
+/// Replaces a buffered body with one that has a single part. Only several parts are copied.
+///
+/// Once a response with `Connection: close` has ended, hyper takes no further part of the request
+/// body, but still writes those that it has taken. It takes the first together with the head.
+async fn join_parts(body: &mut RequestBody) -> Result<(), BoxError> {
+    let bytes = mem::take(body).collect().await?.to_bytes();
+    *body = Full::new(bytes).map_err(BoxError::from).boxed_unsync();
+    Ok(())
+}
+
 /// A new or pooled connection, reserved for one request.
 #[derive(Debug)]
 pub(super) struct Http1Checkout {
@@ -74,6 +90,8 @@ pub(super) struct Http1Checkout {
     pool: Weak<Pool>,
     purpose: ConnectionPurpose,
     is_reused: bool,
+    /// Whether [`Self::send`] has added `Connection: close` to the request.
+    has_asked_to_close: bool,
     /// What [`Self::finish`] does with the connection. It starts as `Close`, and is set by
     /// [`Self::choose_after_response`] when the response head arrives.
     after_response: AfterResponse,
@@ -90,6 +108,7 @@ impl Http1Checkout {
             pool: Arc::downgrade(pool),
             purpose,
             is_reused: false,
+            has_asked_to_close: false,
             after_response: AfterResponse::Close,
         }
     }
@@ -103,6 +122,12 @@ impl Http1Checkout {
             is_reused: true,
             ..Self::new(connection, pool, purpose)
         }
+    }
+
+    /// Lets a new connection linger after its response, if `policy` says so.
+    pub(super) fn with_linger(mut self, policy: Option<&Arc<LingerPolicy>>) -> Self {
+        self.connection.linger = policy.map(|policy| Linger::new(policy, self.tracker()));
+        self
     }
 
     pub(super) fn tracker(&self) -> &Arc<WriteTracker> {
@@ -130,6 +155,11 @@ impl Http1Checkout {
         };
         let request_info = RequestInfo::new(&request);
 
+        let linger = self.connection.linger.as_ref();
+        if linger.is_some_and(Linger::is_expected) {
+            Box::pin(self.ask_to_close(&mut request)).await?;
+        }
+
         // To keep this future small, the block ends the scope of the unboxed request before the
         // `await`, and the rare error paths here and in `handle_response` are boxed.
         let sending = {
@@ -140,6 +170,21 @@ impl Http1Checkout {
             Ok(response) => self.handle_response(response, &request_info).await,
             Err(error) => Err(Box::pin(self.handle_send_error(error)).await),
         }
+    }
+
+    async fn ask_to_close(&mut self, request: &mut Request<RequestBody>) -> Result<(), SendError> {
+        // A protected request must arrive whole, even after an early response.
+        if self.purpose == ConnectionPurpose::Protected {
+            let joined = join_parts(request.body_mut()).await;
+            joined.map_err(|source| SendError {
+                state: SendState::NeverWritten,
+                request: None,
+                source,
+            })?;
+        }
+
+        self.has_asked_to_close = linger::ask_to_close(request.headers_mut());
+        Ok(())
     }
 
     fn start_tracking(&self, request: Request<RequestBody>) -> Request<TrackedBody> {
@@ -169,7 +214,12 @@ impl Http1Checkout {
         }
 
         match unsent_request {
-            Some(request) => unsent_error(Box::new(request.map(TrackedBody::into_inner)), error),
+            Some(mut request) => {
+                if self.has_asked_to_close {
+                    linger::withdraw_close(request.headers_mut());
+                }
+                unsent_error(Box::new(request.map(TrackedBody::into_inner)), error)
+            }
             None if has_upstream_closed && self.is_reused => {
                 let error = LostOnReuse { source: error };
                 self.close_with_error(error.into(), CLOSE_TIMEOUT).await
@@ -228,6 +278,15 @@ impl Http1Checkout {
             });
         }
 
+        let linger = self.connection.linger.take();
+        self.connection.linger = linger.and_then(|linger| linger.after_response(&head));
+        if let Some(linger) = &mut self.connection.linger
+            && response_info.is_persistent
+            && !self.has_asked_to_close
+        {
+            linger.expect_keep_alive();
+        }
+
         let trailer_filter = headers::rewrite_response(&mut head);
         if head.status == StatusCode::SWITCHING_PROTOCOLS {
             // The socket now belongs to the new protocol, so it must outlive `self`.
@@ -250,13 +309,17 @@ impl Http1Checkout {
         status: StatusCode,
         body: &Incoming,
     ) -> AfterResponse {
-        if !response_info.is_persistent {
-            return AfterResponse::Close;
+        // A server that announces a close of its own accord wants no more of the request. gunicorn
+        // is the exception, because its application can still read the body.
+        let may_still_read = response_info.is_persistent
+            || self.has_asked_to_close
+            || self.connection.linger.is_some();
+        if may_still_read && !self.tracker().is_fully_sent() {
+            return self.choose_after_early_response(status);
         }
 
-        let has_upload_ended = self.tracker().is_fully_sent();
-        if !has_upload_ended {
-            return self.choose_after_early_response(status);
+        if !response_info.is_persistent {
+            return AfterResponse::Close;
         }
 
         // The upstream would take an unread body for the next request, and its answer would reach
@@ -297,5 +360,16 @@ impl Http1Checkout {
     pub(super) fn finish(self) {
         self.connection
             .reuse_or_close(self.after_response, self.pool);
+    }
+
+    /// Gives up a response of which `unread_bytes` remain, as a probe does with the body of a 404.
+    ///
+    /// The connection may linger only if little remains. A stream or a download must close, so
+    /// that the upstream stops sending it, and so must an execution that has been given up.
+    pub(super) fn abandon(self, unread_bytes: Option<u64>) {
+        let is_short = unread_bytes.is_some_and(|bytes| bytes <= linger::MAX_UNREAD_BYTES);
+        if is_short && self.purpose != ConnectionPurpose::Protected {
+            self.connection.linger();
+        }
     }
 }

@@ -18,7 +18,8 @@
 //! `Connection: close` so that the upstream closes first. Both can lose the body of a request that
 //! the upstream answers before reading it. A reset discards data in transit, and with `Connection:
 //! close` the upload ends with the response. That header also makes Jetty 9 stop using chunks, so a
-//! truncated response would look complete, and be replayed.
+//! truncated response would look complete, and be replayed. Only gunicorn's ASGI worker gets it,
+//! for another reason: see `http1::linger`.
 
 use std::{
     collections::VecDeque,

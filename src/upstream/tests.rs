@@ -1,6 +1,7 @@
 //! Connection tests, and fixtures for testing the client against scripted servers on real sockets.
 
 mod forwarding;
+mod linger;
 mod reuse;
 mod send_errors;
 

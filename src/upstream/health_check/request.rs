@@ -139,8 +139,10 @@ impl Check {
             .await
             .unwrap_or(Err(ConnectError::ConnectTimeout))?;
 
+        let linger = endpoint.linger.clone();
         let mut endpoint = Endpoint::new(&endpoint.target, endpoint.address, settings);
         endpoint.host_override = None;
+        endpoint.linger = linger;
         Ok(Self {
             endpoint,
             transport,

@@ -13,7 +13,7 @@ use hyper_util::rt::TokioIo;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{IDLE_TIMEOUT, pool::Pool, tracked_io::WriteTracker, uploads::Uploads};
+use super::{IDLE_TIMEOUT, linger::Linger, pool::Pool, tracked_io::WriteTracker, uploads::Uploads};
 use crate::{
     runtime::workers,
     upstream::{ConnectError, body::TrackedBody, socket::Socket},
@@ -42,6 +42,8 @@ pub(in crate::upstream) struct Http1Connection {
     /// Index of the worker thread that runs `task`.
     pub(super) worker: usize,
     pub(super) uploads: Arc<Uploads>,
+    /// `None` with reuse, and once another server than gunicorn's ASGI worker has responded.
+    pub(super) linger: Option<Linger>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,6 +89,7 @@ impl Http1Connection {
             keep_alive: IDLE_TIMEOUT,
             worker: workers::current_index(),
             uploads: Arc::clone(uploads),
+            linger: None,
         })
     }
 
@@ -104,6 +107,7 @@ impl Http1Connection {
     /// instead if it does not become ready in time, or `pool` no longer exists.
     pub(super) fn reuse_or_close(mut self, action: AfterResponse, pool: Weak<Pool>) {
         match action {
+            AfterResponse::Close | AfterResponse::Reuse if self.linger.is_some() => self.linger(),
             // Dropping `self` closes the connection.
             AfterResponse::Close => {}
             AfterResponse::Reuse if self.sender.is_ready() => self.return_to_pool(&pool),
@@ -122,6 +126,15 @@ impl Http1Connection {
         }
     }
 
+    /// Leaves the socket open for the upstream to close, if it is a server that needs this.
+    /// Otherwise closes it.
+    pub(super) fn linger(mut self) {
+        if let Some(linger) = self.linger.take() {
+            self.tracker.release_permit();
+            linger.start();
+        }
+    }
+
     fn return_to_pool(self, pool: &Weak<Pool>) {
         if let Some(pool) = pool.upgrade() {
             pool.put(self, Instant::now());
@@ -130,6 +143,7 @@ impl Http1Connection {
 
     /// Leaves the socket to an upgraded protocol. Dropping `self` then no longer closes it.
     pub(super) fn detach(&mut self) {
+        self.linger = None;
         if let Some(task) = self.task.take() {
             drop(task.detach());
         }

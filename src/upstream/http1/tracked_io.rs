@@ -12,6 +12,7 @@
 
 use std::{
     io::{self, IoSlice},
+    mem,
     pin::Pin,
     sync::{
         Arc,
@@ -21,9 +22,10 @@ use std::{
     time::Duration,
 };
 
+use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::{
-    io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf},
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf},
     time::{Instant, sleep},
 };
 
@@ -37,8 +39,10 @@ use crate::{
 /// response. The socket is here so that the latter can call [`Self::is_open_and_idle`].
 #[derive(Debug, Default)]
 pub(in crate::upstream) struct WriteTracker {
-    /// `None` once the connection task has closed the socket.
+    /// `None` once the connection task has closed the socket, or has left it to a reservation.
     socket: Mutex<Option<Box<dyn Socket>>>,
+    /// It is locked before `socket`.
+    reservation: Mutex<Reservation>,
     /// Bytes of the current request accepted by the kernel or buffered by TLS.
     written: AtomicU64,
     /// How many bytes of [`HEAD_END`] the written data ends with. Stays at the full length once the
@@ -111,6 +115,11 @@ impl WriteTracker {
     pub(in crate::upstream) fn release_permit(&self) {
         let permit = self.permit.lock().take();
         drop(permit);
+    }
+
+    pub(super) fn reserve_socket(self: &Arc<Self>) -> SocketReservation {
+        *self.reservation.lock() = Reservation::Waiting;
+        SocketReservation(Arc::clone(self))
     }
 
     pub(super) fn is_open_and_idle(&self) -> bool {
@@ -189,6 +198,45 @@ impl WriteTracker {
             io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset
         );
         peer_closed && self.written.load(Ordering::Acquire) > 0
+    }
+}
+
+#[derive(Debug, Default)]
+enum Reservation {
+    #[default]
+    None,
+    /// hyper still uses the socket.
+    Waiting,
+    /// hyper has finished, and believes that it has shut this socket down.
+    Filled(Box<dyn Socket>),
+}
+
+/// Postpones hyper's orderly shutdown of the socket until this value is dropped.
+///
+/// After a response with `Connection: close`, hyper shuts the socket down at once, often before
+/// another task has seen that response. A connection that fails or is aborted closes regardless.
+#[derive(Debug)]
+pub(super) struct SocketReservation(Arc<WriteTracker>);
+
+impl SocketReservation {
+    /// Returns the socket, unless it is closed. hyper can then no longer use it.
+    pub(super) fn take(self) -> Option<Box<dyn Socket>> {
+        let mut reservation = self.0.reservation.lock();
+        match mem::take(&mut *reservation) {
+            Reservation::Filled(socket) => Some(socket),
+            Reservation::None | Reservation::Waiting => self.0.socket.lock().take(),
+        }
+    }
+}
+
+impl Drop for SocketReservation {
+    fn drop(&mut self) {
+        let reservation = mem::take(&mut *self.0.reservation.lock());
+        match reservation {
+            // This sends the `close_notify` of TLS, which is not worth waiting for.
+            Reservation::Filled(mut socket) => drop(socket.shutdown().now_or_never()),
+            Reservation::None | Reservation::Waiting => {}
+        }
     }
 }
 
@@ -316,7 +364,17 @@ impl AsyncWrite for Http1Io {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.0.with_socket(|socket| socket.poll_shutdown(cx))
+        let mut reservation = self.0.reservation.lock();
+        match *reservation {
+            Reservation::None => self.0.with_socket(|socket| socket.poll_shutdown(cx)),
+            Reservation::Waiting => {
+                if let Some(socket) = self.0.socket.lock().take() {
+                    *reservation = Reservation::Filled(socket);
+                }
+                Poll::Ready(Ok(()))
+            }
+            Reservation::Filled(_) => Poll::Ready(Ok(())),
+        }
     }
 }
 
@@ -365,10 +423,9 @@ fn advance_match(matched: usize, byte: u8) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use futures_util::FutureExt;
     use test_support::disconnect;
     use tokio::{
-        io::{AsyncReadExt, AsyncWriteExt, BufWriter},
+        io::{AsyncReadExt, BufWriter},
         net::UnixStream,
     };
 
@@ -519,6 +576,30 @@ mod tests {
             .unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::NotConnected);
         assert_eq!(tracker.send_state(), SendState::NeverWritten);
+    }
+
+    #[tokio::test]
+    async fn reservation_postpones_a_shutdown() {
+        let (tracker, mut socket, mut peer) = socket_pair();
+        let reservation = tracker.reserve_socket();
+
+        socket.shutdown().await.unwrap();
+        drop(socket);
+        assert!(peer.is_open_and_idle());
+
+        drop(reservation);
+        assert_eq!(peer.read(&mut [0; 8]).await.unwrap(), 0);
+    }
+
+    #[tokio::test]
+    async fn reservation_does_not_keep_an_aborted_connection_open() {
+        let (tracker, socket, mut peer) = socket_pair();
+        let reservation = tracker.reserve_socket();
+
+        drop(socket);
+
+        assert_eq!(peer.read(&mut [0; 8]).await.unwrap(), 0);
+        assert!(reservation.take().is_none());
     }
 
     #[tokio::test(start_paused = true)]

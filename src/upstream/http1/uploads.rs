@@ -9,6 +9,8 @@
 //! Either stage ends when the upstream closes the connection, or nothing has been written for
 //! `STALL_TIMEOUT`. That timeout thus also limits how long a connection lingers. The connection is
 //! never reused, because the upstream may leave part of the body unread.
+//!
+//! A connection to gunicorn's ASGI worker lingers for as long as [`linger`](super::linger) allows.
 
 use std::{sync::Arc, time::Duration};
 
@@ -51,7 +53,8 @@ impl Http1Connection {
 
     /// Keeps the connection open during both stages, while hyper's own task writes the body.
     /// Returning drops `self`, which closes the connection.
-    async fn finish_upload(self, pending_token: TaskTrackerToken) {
+    async fn finish_upload(mut self, pending_token: TaskTrackerToken) {
+        let linger = self.linger.take();
         let responded_at = Instant::now();
         let progress = WriteProgress(Arc::clone(&self.tracker));
         let is_closed_or_stalled = || {
@@ -59,13 +62,7 @@ impl Http1Connection {
             self.is_closed() || last_activity.elapsed() >= STALL_TIMEOUT
         };
 
-        loop {
-            if is_closed_or_stalled() {
-                return;
-            }
-            if self.tracker.is_fully_sent() {
-                break;
-            }
+        while !is_closed_or_stalled() && !self.tracker.is_fully_sent() {
             sleep(POLL_INTERVAL).await;
         }
         drop(pending_token);
@@ -74,6 +71,11 @@ impl Http1Connection {
             return;
         }
         let _lingering_token = self.uploads.lingering.token();
+
+        if let Some(linger) = linger {
+            linger.wait_for_close().await;
+            return;
+        }
         while !is_closed_or_stalled() {
             sleep(POLL_INTERVAL).await;
         }

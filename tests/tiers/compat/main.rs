@@ -17,6 +17,7 @@ mod credentials;
 mod express;
 mod fastapi;
 mod give_up;
+mod gunicorn_asgi;
 mod matrix;
 mod mcp;
 mod orders;

@@ -3,6 +3,7 @@
 mod addresses;
 mod health_checks;
 mod http2;
+mod linger;
 mod local_ports;
 mod outcomes;
 mod reuse;
