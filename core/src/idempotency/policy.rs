@@ -7,7 +7,7 @@ mod key_rules;
 pub mod probe_plan;
 pub mod response_conditions;
 pub mod risk;
-pub(super) mod slash_redirect;
+pub(super) mod router_redirect;
 mod upstream_status;
 
 use std::{fmt, str::FromStr, time::Duration};

@@ -15,7 +15,7 @@ use crate::idempotency::{
     RequestHead,
     policy::{
         Mode, Policy, StatusClass, response_conditions::ResponseFields,
-        slash_redirect::is_slash_redirect,
+        router_redirect::is_slash_redirect,
     },
     protocol::claim::Disposition,
     record::{UnknownReason, response::StoredResponse},
