@@ -133,8 +133,7 @@ fn on_loopback(listener: SocketAddr) -> SocketAddr {
     (Ipv4Addr::LOCALHOST, listener.port()).into()
 }
 
-/// The demo's configuration. Its requests have no credentials, so `anonymous = "share"` treats them
-/// all as one caller.
+/// The demo's configuration.
 const CONFIG: &str = r#"
 server.listen = "${LISTEN}"
 upstream.url = "http://${API}"
@@ -142,7 +141,6 @@ upstream.health_uri = "/health"
 # The disk is often busy after a build. With the default timeout, a slow sync would cause 503s.
 store.timeout = "5s"
 admin = { listen = "${ADMIN}", token = "${TOKEN}", show_responses = true }
-defaults.anonymous = "share"
 
 [[route]]
 name = "create-payment"
@@ -285,7 +283,8 @@ fn next_steps_with_own_api() -> String {
 
     oncegate run --upstream http://127.0.0.1:9000
 
-  Then send a request (executed), retry it (replayed) and change its body (422):
+  Then send a request with your own credential (executed), retry it (replayed) and change its body \
+         (422):
 
 {requests}
   To use the sample API instead: oncegate demo --keep-running
@@ -297,7 +296,8 @@ fn next_steps_with_own_api() -> String {
 /// Returns three commands, which produce an execution, a replay and a 422.
 fn example_requests(proxy: &str) -> String {
     let key = "8e03978e-40d5-43e8-bc93-6894a57f9324";
-    let curl = format!("curl -i http://{proxy}/payments -H 'Idempotency-Key: {key}'");
+    let headers = format!("-H 'Authorization: Bearer alice' -H 'Idempotency-Key: {key}'");
+    let curl = format!("curl -i http://{proxy}/payments {headers}");
 
     let mut commands = String::new();
     for amount in [4200, 4200, 9900] {

@@ -20,7 +20,8 @@ use crate::{
 ///
 /// A flag overrides an ONCEGATE_* variable, which overrides the configuration file. No file is
 /// needed: `oncegate run --upstream http://127.0.0.1:9000` protects every POST and PATCH that has
-/// an Idempotency-Key, and stores responses in a file in the working directory.
+/// an Idempotency-Key, and stores responses in a file in the working directory. Such a request
+/// must identify its caller with Authorization or X-API-Key.
 ///
 /// Set ONCEGATE_LOG=debug to log each step of a request. The levels are error, warn, info (the
 /// default), debug and trace.

@@ -89,9 +89,6 @@ pub struct Flags {
     /// The API to proxy to: http://HOST:PORT, https://HOST:PORT or unix:PATH (upstream.url)
     ///
     /// To spread requests over several instances, separate their URLs with commas.
-    ///
-    /// With this flag and no file, requests without credentials count as one caller (anonymous =
-    /// "share"). Otherwise they are rejected by default if they have a key.
     #[arg(long, value_name = "URL")]
     pub upstream: Option<String>,
 
@@ -342,9 +339,6 @@ impl ConfigSource {
         if self.is_container() || self.is_system_file() {
             set_defaults(root, &STATE_DEFAULTS);
         }
-        if self.is_quick_start() {
-            set_defaults(root, &QUICK_START_DEFAULTS);
-        }
     }
 
     /// Returns whether the file is in [`SYSTEM_DIR`], however its path is written.
@@ -487,8 +481,6 @@ const STATE_DEFAULTS: [(&str, &str); 2] = [
 ];
 
 pub(super) const SYSTEM_TOKEN_FILE: &str = "/var/lib/oncegate/oncegate.token";
-
-const QUICK_START_DEFAULTS: [(&str, &str); 1] = [("defaults.anonymous", "share")];
 
 fn resolve_dir(dir: &Path) -> PathBuf {
     // The working directory is written as an empty path, which `canonicalize` rejects.

@@ -91,14 +91,14 @@ fn upstream_flag_alone_protects_post_and_patch() {
 
     let policy = &settings.routes.defaults.policy;
     assert_eq!(policy.mode, Mode::Enforce);
-    assert_eq!(policy.scope.anonymous, Anonymous::Share);
+    assert_eq!(policy.scope.anonymous, Anonymous::Reject);
     assert_eq!(policy.methods, [Method::POST, Method::PATCH]);
 
     assert_eq!(warnings(&loaded), Vec::<&str>::new());
 }
 
 #[test]
-fn anonymous_callers_are_rejected_outside_the_quick_start() {
+fn anonymous_callers_are_rejected_whichever_layer_names_the_upstream() {
     for loaded in [
         load(None, &[UPSTREAM], Flags::default()),
         load(None, &[CONTAINER], Flags::default()),
@@ -405,7 +405,7 @@ fn require_flag_adds_route() {
     assert_eq!(payments.name.to_string(), "POST /payments/{id}");
     assert_eq!(payments.policy.methods, [Method::POST]);
     assert!(payments.policy.key.required);
-    assert_eq!(payments.policy.scope.anonymous, Anonymous::Share);
+    assert_eq!(payments.policy.scope.anonymous, Anonymous::Reject);
 
     assert_eq!(put.matcher.path.as_str(), "/b");
     assert_eq!(put.policy.methods, [Method::PUT]);

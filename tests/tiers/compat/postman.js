@@ -6,7 +6,10 @@ const assert = require("node:assert");
 const newman = require("newman");
 
 const [url, body] = process.argv.slice(2);
-const header = [{ key: "Idempotency-Key", value: "8e03978e40d543e8bc936894a57f9324" }];
+const header = [
+  { key: "Authorization", value: "Bearer alice" },
+  { key: "Idempotency-Key", value: "8e03978e40d543e8bc936894a57f9324" },
+];
 const collection = { item: [{ request: { method: "POST", url, header, body: JSON.parse(body) } }] };
 
 newman.run({ collection, iterationCount: 2 }).on("request", (error, { request, response }) => {

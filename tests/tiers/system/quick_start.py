@@ -26,7 +26,8 @@ def wait_for(url):
 
 
 def follow(set_key):
-    steps = [step.splitlines() for block in blocks("console") for step in block.split("$ ")[1:]]
+    sessions = [block.replace("\\\n", "") for block in blocks("console")]
+    steps = [step.splitlines() for session in sessions for step in session.split("$ ")[1:]]
     assert len(steps) == 3, steps
 
     # Without the tool that makes the key, no payment is sent. The last step counts them.

@@ -222,7 +222,8 @@ pub(super) fn caller_unknown(policy: &Policy, headers: &HeaderMap) -> String {
     let remedy = if sources.iter().any(is_cookie) {
         "Sign in or start a session, and send its cookie."
     } else {
-        "Send one of them with the request."
+        "Send your own credential in one of them, or, if the API identifies you in another way, \
+         have that header or cookie listed in oncegate's `scope` setting."
     };
 
     format!(

@@ -212,9 +212,7 @@ fn run_without_config_file_protects_keyed_requests() {
     ];
     let mut proxy = Proxy::spawn_with(&config, &args);
 
-    // The log warns that anonymous callers share one scope.
-    proxy.wait_log_text("anonymous");
-    let request = Req::post("/pay").key("k1");
+    let request = Req::pay("k1");
     proxy.send(&request).assert_executed(201);
     proxy.send(&request).assert_replayed(201);
     proxy
@@ -342,6 +340,11 @@ fn demo_executes_the_payment_once() {
     let output = run_cli(&["demo"]);
     assert_eq!(output.code, 0, "{output:?}");
     assert!(output.stdout.contains("charged once"), "{}", output.stdout);
+
+    // Without a credential, the suggested requests would get 400.
+    let suggested = output.stdout.lines().filter(|line| line.contains("curl "));
+    let with_credential = suggested.map(|line| line.contains("-H 'Authorization: "));
+    assert!(with_credential.eq([true; 3]), "{}", output.stdout);
     assert!(started.elapsed().as_secs() < 30, "{:?}", started.elapsed());
 }
 

@@ -5,7 +5,7 @@ use std::fs;
 use crate::support::{
     client::Req,
     proxy::{Proxy, run_cli, run_cli_in, run_cli_with_env},
-    upstream::Upstream,
+    upstream::{Script, Upstream},
 };
 
 #[test]
@@ -119,32 +119,33 @@ fn variables_and_flags_combine_with_a_file_of_routes() {
 }
 
 #[test]
-fn only_the_upstream_flag_without_a_file_shares_anonymous_keys() {
-    let upstream = Upstream::payments();
-    let (url, config) = (
-        upstream.url(),
-        Proxy::builder(&upstream).env("ONCEGATE_STORE", "memory:"),
-    );
-    let status = |config, flags: &[&str]| {
-        Proxy::spawn_with(config, &[&FREE_PORTS[..], flags].concat())
-            .send(&Req::post("/a").key("k1"))
-            .status
-    };
-    let with_variable = config.clone().env("ONCEGATE_UPSTREAM", &url);
+fn quick_start_refuses_users_that_it_cannot_tell_apart_and_gives_the_remedy() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        exchange.execute();
+        let user = exchange.request.header("x-uid").unwrap().to_owned();
+        exchange.respond(201, &[], user.as_bytes());
+    }));
+    let url = upstream.url();
+    let config = Proxy::builder(&upstream).env("ONCEGATE_STORE", "memory:");
+    let args = [&FREE_PORTS[..], &["--upstream", &url]].concat();
+    let order = |user| Req::post("/orders").key("order-1").header("X-Uid", user);
 
-    assert_eq!(status(&with_variable, &[]), 400);
-    assert_eq!(status(&config, &["--upstream", &url]), 201);
+    let proxy = Proxy::spawn_with(&config, &args);
+    for user in ["alice", "bob"] {
+        let response = proxy.send(&order(user));
+        response.assert_problem(400, "caller-unknown", "not-executed");
+        assert!(response.text().contains("listed in oncegate's `scope`"));
+    }
+    assert_eq!(upstream.executions_total(), 0);
+    drop(proxy);
 
-    fs::write(config.file(), ROUTES).unwrap();
-    assert_eq!(status(&config, &["--upstream", &url]), 400);
-    assert_eq!(
-        status(&config, &["--upstream", &url, "--config", "oncegate.toml"]),
-        400
-    );
-
-    let with_named_file = config.clone().env("ONCEGATE_CONFIG", "oncegate.toml");
-    assert_eq!(status(&with_named_file, &["--upstream", &url]), 400);
-    assert_eq!(upstream.executions("k1"), 1);
+    fs::write(config.file(), "defaults.scope = ['header:X-Uid']").unwrap();
+    let proxy = Proxy::spawn_with(&config, &args);
+    for user in ["alice", "bob"] {
+        assert_eq!(proxy.send(&order(user)).assert_executed(201).text(), user);
+        assert_eq!(proxy.send(&order(user)).assert_replayed(201).text(), user);
+    }
+    assert_eq!(upstream.executions_total(), 2);
 }
 
 #[test]
