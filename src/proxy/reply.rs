@@ -15,7 +15,9 @@ use oncegate_core::idempotency::{
     message::request::{remove_headers, without_parameters},
     policy::ReplayRules,
     policy::STATUS_HEADER,
-    record::response::{REASON_HEADER, REPLAYED_HEADER, is_replayable, trace_link},
+    record::response::{
+        REASON_HEADER, REPLAYED_HEADER, is_replayable, keeps_signed_date, trace_link,
+    },
 };
 
 use super::body::{self, Body};
@@ -121,10 +123,16 @@ pub(super) fn replay(
     parts.headers = HeaderMap::with_capacity(stored.headers.len() + ADDED_HEADERS);
 
     // The headers are filtered again, because the rules may have changed since they were stored.
+    let keeps_date = keeps_signed_date(stored.headers.iter().map(|(name, _)| name), rules);
     for (name, value) in stored.headers {
-        // A stored `Content-Length` is always kept. It is stored only for a response to HEAD, which
-        // has no body to derive it from.
-        if is_replayable(&name, rules) || name == header::CONTENT_LENGTH {
+        let is_kept = match name {
+            // This is stored only for a response to HEAD, which has no body to derive it from.
+            header::CONTENT_LENGTH => true,
+            header::DATE if keeps_date => true,
+            _ => is_replayable(&name, rules),
+        };
+
+        if is_kept {
             // `append` would panic if the map were full.
             let _ = parts.headers.try_append(name, value);
         } else if name == REASON_HEADER

@@ -5,7 +5,10 @@
 //! oncegate can therefore add metadata without this version sending it to clients.
 
 use bytes::Bytes;
-use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header::CONTENT_TYPE};
+use http::{
+    HeaderMap, HeaderName, HeaderValue, StatusCode,
+    header::{CONTENT_TYPE, DATE},
+};
 
 use crate::idempotency::policy::{ReplayRules, STATUS_HEADER};
 
@@ -177,14 +180,33 @@ fn detach_headers(headers: &mut HeaderList) {
 ///
 /// The `upstream` module must already have removed hop-by-hop headers.
 pub fn replayable_headers(headers: &HeaderMap, rules: &ReplayRules) -> HeaderList {
+    let keeps_date = keeps_signed_date(headers.keys(), rules);
+
     headers
         .iter()
-        .filter(|(name, _)| is_replayable(name, rules))
+        .filter(|(name, _)| is_replayable(name, rules) || (keeps_date && *name == DATE))
         .map(|(name, value)| (name.clone(), value.clone()))
         .collect()
 }
 
-/// Returns whether the header `name` is included in replays.
+/// Returns whether a response with these header `names` keeps its `Date` in a replay because it is
+/// signed. A signature often covers `Date`, so a new one would make the replay look forged.
+pub fn keeps_signed_date<'a>(
+    mut names: impl Iterator<Item = &'a HeaderName>,
+    rules: &ReplayRules,
+) -> bool {
+    let is_signed = names.any(|name| is_signature(name) && is_replayable(name, rules));
+    is_signed && !rules.drop_headers.contains(&DATE)
+}
+
+/// Returns whether `name` is like `Signature` (RFC 9421) or `Keygen-Signature`.
+fn is_signature(name: &HeaderName) -> bool {
+    // This runs for every header of a response, and `str::contains` is slower on such short text.
+    let mut windows = name.as_str().as_bytes().array_windows();
+    windows.any(|window| window == b"signature")
+}
+
+/// Returns whether the header `name` is included in replays. [`keeps_signed_date`] can add `Date`.
 pub fn is_replayable(name: &HeaderName, rules: &ReplayRules) -> bool {
     // The proxy sets connection, framing and idempotency headers itself, so `keep_headers` cannot
     // override this list.
@@ -391,6 +413,31 @@ mod tests {
 
         assert!(!is_replayable(&name("set-cookie"), &rules));
         assert!(!is_replayable(&name("etag"), &rules));
+    }
+
+    #[test]
+    fn date_is_stored_only_with_a_signature_that_is_replayed() {
+        for (other, dropped, expected) in [
+            ("Signature", &[][..], true),
+            ("Keygen-Signature", &[], true),
+            ("X-Signature-Ed25519", &[], true),
+            ("ETag", &[], false),
+            ("Signature", &["Signature"], false),
+            ("Signature", &["Date"], false),
+        ] {
+            let headers = ["Date", "Set-Cookie", other]
+                .map(|header| (name(header), HeaderValue::from_static("1")));
+            let rules = ReplayRules {
+                drop_headers: names(dropped),
+                ..ReplayRules::default()
+            };
+
+            let stored = replayable_headers(&HeaderMap::from_iter(headers), &rules);
+
+            let has = |header: &str| stored.iter().any(|(name, _)| name == header);
+            assert_eq!(has("date"), expected, "{other} without {dropped:?}");
+            assert!(!has("set-cookie"));
+        }
     }
 
     #[test]

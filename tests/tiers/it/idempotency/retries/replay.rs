@@ -183,3 +183,32 @@ fn replay_of_a_head_request_keeps_its_content_length() {
     }
     assert_eq!(upstream.executions("k"), 1);
 }
+
+#[test]
+fn signed_response_keeps_its_date() {
+    const DATE: &str = "Mon, 01 Jan 2001 00:00:00 GMT";
+
+    for (header, dropped, keeps_date) in [
+        ("Keygen-Signature", "[]", true),
+        ("Signature", "[]", true),
+        ("ETag", "[]", false),
+        ("Signature", "['Date']", false),
+    ] {
+        let upstream = Upstream::start(Script::on_request(move |exchange| {
+            exchange.execute();
+            exchange.respond(201, &[("Date", DATE), (header, "c2lnbmVk")], b"paid");
+        }));
+        let proxy = Proxy::builder(&upstream)
+            .defaults(&format!("replay.drop_headers = {dropped}"))
+            .start();
+
+        proxy.send(&Req::pay("k1")).assert_executed(201);
+        let replay = proxy.send(&Req::pay("k1"));
+
+        let dates = replay.assert_replayed(201).headers("date");
+        assert_eq!(dates.len(), 1, "{replay:?}");
+        assert_eq!(dates[0] == DATE, keeps_date, "{header} without {dropped}");
+        assert_eq!(replay.header(header), Some("c2lnbmVk"));
+        assert_eq!(upstream.executions_total(), 1);
+    }
+}
