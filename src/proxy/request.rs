@@ -21,7 +21,7 @@ use oncegate_core::{
         CancelHeader, Overload, RequestHead,
         identity::caller::{PeerTrust, strip_untrusted_headers},
         message::request::remove_headers,
-        policy::KeyRules,
+        policy::{KeyRules, transport::Transport},
     },
     routes::Route,
 };
@@ -66,6 +66,7 @@ pub(super) struct InboundHead {
     /// Set if the peer seems to be a proxy that is missing from `server.trusted_proxies`.
     placeholder: Option<Placeholder>,
     is_encrypted: bool,
+    pub(super) transport: Transport,
     /// The request's route, if it has `key.forward = false` and so removes the idempotency key's
     /// headers from the outbound head. It is set after routing, when `self` is already in an `Arc`.
     key_removing_route: OnceLock<Arc<Route>>,
@@ -81,6 +82,14 @@ impl RequestContext {
         mut parts: Parts,
         validated: ValidatedHead,
     ) -> Self {
+        // This reads the forwarding headers, so it must precede any change to them. An upstream
+        // that is reached over TLS may take every request for an HTTPS request.
+        let transport = if client.is_encrypted() || config.upstream.settings().tls.is_some() {
+            Transport::MaybeTls
+        } else {
+            Transport::of_request(&parts, &validated.authority)
+        };
+
         let mut placeholder = None;
         if let Some(header) = parts.headers.keys().find(|name| needs_trust(name))
             && let Some(peer) = client.peer()
@@ -109,6 +118,7 @@ impl RequestContext {
             peer: client.peer(),
             placeholder,
             is_encrypted: client.is_encrypted(),
+            transport,
             key_removing_route: OnceLock::new(),
             has_accepted_lookup: AtomicBool::new(false),
         });

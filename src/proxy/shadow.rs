@@ -246,7 +246,7 @@ fn predict_disposition(
     };
 
     let head = request::request_head(inbound);
-    decide::on_outcome(&route.policy, &head, outcome)
+    decide::on_outcome(&route.policy, &head, inbound.transport, outcome)
 }
 
 /// A request whose body is still being forwarded.

@@ -8,6 +8,7 @@ pub mod probe_plan;
 pub mod response_conditions;
 pub mod risk;
 pub(super) mod router_redirect;
+pub mod transport;
 mod upstream_status;
 
 use std::{fmt, str::FromStr, time::Duration};

@@ -42,7 +42,7 @@ impl Execution {
         let content = None;
         let outcome = self.response_outcome(head, body, content);
 
-        match decide::on_outcome(&self.route.policy, &request_head(&self.inbound), outcome) {
+        match self.decide(outcome) {
             Disposition::Complete(_) => true,
             Disposition::Release | Disposition::Unknown { .. } => false,
         }
@@ -53,7 +53,7 @@ impl Execution {
         let content = self.content_for_conditions(result);
 
         let outcome = self.outcome(result, content.as_deref());
-        let disposition = decide::on_outcome(policy, &request_head(&self.inbound), outcome);
+        let disposition = self.decide(outcome);
 
         let response = result.head().map(|head| ResponseFields {
             headers: &head.headers,
@@ -63,6 +63,16 @@ impl Execution {
             effect: Effect::of(policy, &disposition, response),
             disposition,
         }
+    }
+
+    fn decide(&self, outcome: Outcome<'_>) -> Disposition {
+        let request = request_head(&self.inbound);
+        decide::on_outcome(
+            &self.route.policy,
+            &request,
+            self.inbound.transport,
+            outcome,
+        )
     }
 
     /// Checks the `disposition` that is about to be stored against the upstream's `result`, and
@@ -105,7 +115,7 @@ impl Execution {
             StatusClass::Unknown => false,
             StatusClass::Store => match policy.class_by_conditions(response) {
                 Some(class) => class == StatusClass::Release,
-                // Only this status can correct a trailing slash.
+                // Only this status can correct a trailing slash, or move a request to HTTPS.
                 None => head.status == StatusCode::MOVED_PERMANENTLY,
             },
         }

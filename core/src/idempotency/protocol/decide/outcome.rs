@@ -6,7 +6,7 @@
 //! 1. The route's `outcome` setting says that the status releases the key or is an unknown outcome.
 //! 2. A condition in `outcome.release_if` or `outcome.unknown_if` holds.
 //! 3. With `outcome = "webhook"`, a condition cannot be read, so the outcome is unknown.
-//! 4. The response only redirects to add or remove a trailing slash, so the key is released.
+//! 4. The response only redirects to correct a trailing slash or to HTTPS, so the key is released.
 //! 5. The response is stored.
 
 use http::{HeaderMap, StatusCode};
@@ -15,7 +15,7 @@ use crate::idempotency::{
     RequestHead,
     policy::{
         Mode, Policy, StatusClass, response_conditions::ResponseFields,
-        router_redirect::is_slash_redirect,
+        router_redirect::is_router_redirect, transport::Transport,
     },
     protocol::claim::Disposition,
     record::{UnknownReason, response::StoredResponse},
@@ -43,7 +43,12 @@ pub enum Outcome<'a> {
 }
 
 /// Decides how to record the outcome of executing `request`.
-pub fn on_outcome(policy: &Policy, request: &RequestHead<'_>, outcome: Outcome<'_>) -> Disposition {
+pub fn on_outcome(
+    policy: &Policy,
+    request: &RequestHead<'_>,
+    transport: Transport,
+    outcome: Outcome<'_>,
+) -> Disposition {
     match outcome {
         Outcome::NotSent => Disposition::Release,
         Outcome::Lost(reason) => Disposition::Unknown {
@@ -57,7 +62,7 @@ pub fn on_outcome(policy: &Policy, request: &RequestHead<'_>, outcome: Outcome<'
             response,
         } => {
             let fields = ResponseFields { headers, content };
-            match classify_response(policy, request, status, fields) {
+            match classify_response(policy, request, transport, status, fields) {
                 StatusClass::Store => Disposition::Complete(response),
                 StatusClass::Release => Disposition::Release,
                 StatusClass::Unknown => {
@@ -79,6 +84,7 @@ pub fn on_outcome(policy: &Policy, request: &RequestHead<'_>, outcome: Outcome<'
 fn classify_response(
     policy: &Policy,
     request: &RequestHead<'_>,
+    transport: Transport,
     status: StatusCode,
     response: ResponseFields<'_>,
 ) -> StatusClass {
@@ -96,7 +102,7 @@ fn classify_response(
         return StatusClass::Unknown;
     }
 
-    if is_slash_redirect(policy, request, status, response.headers) {
+    if is_router_redirect(policy, request, transport, status, response.headers) {
         return StatusClass::Release;
     }
 
@@ -170,7 +176,7 @@ mod tests {
             target: "/orders",
             headers: &HeaderMap::new(),
         };
-        on_outcome(policy, &request, outcome)
+        on_outcome(policy, &request, Transport::Plain, outcome)
     }
 
     /// Returns a response whose content, as conditions see it, is `{"error": "throttled"}`.
@@ -303,6 +309,8 @@ mod tests {
         for (code, location, expected) in [
             (301, "/orders/", Release),
             (301, "/orders/1", Store),
+            (301, "https://api.test/orders", Release),
+            (302, "https://api.test/orders", Store),
             (302, "/orders/", Store),
         ] {
             let class = class_of(&policy, code, ("location", location.as_bytes()));

@@ -99,7 +99,7 @@ fn stored_redirects_are_shown() {
     pay(&proxy, 0..6, 201);
 
     upstream.set_script(Script::on_request(|exchange| {
-        exchange.respond(301, &[("Location", "https://api.test/pay")], b"");
+        exchange.respond(301, &[("Location", "https://www.api.test/pay")], b"");
     }));
     pay(&proxy, 6..8, 301);
 

@@ -1,0 +1,118 @@
+//! Judges whether a request has travelled without TLS. Only then can a redirect to its own URL with
+//! `https` be a refusal, and not the confirmation of a handler.
+
+use http::{HeaderName, request::Parts, uri::Scheme};
+
+/// Whether TLS may have been used between the client and the upstream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Transport {
+    /// Nothing indicates TLS.
+    Plain,
+    /// A connection of oncegate uses TLS, or the request indicates that an earlier one did.
+    MaybeTls,
+}
+
+impl Transport {
+    /// Judges a request that has arrived on a plain listener, for the effective `authority`.
+    ///
+    /// `head` must have all the headers that the peer has sent. They count even if the peer is not
+    /// trusted, because a forged one can only keep a key from being released.
+    pub fn of_request(head: &Parts, authority: &str) -> Self {
+        let indicates_tls = head.uri.scheme() == Some(&Scheme::HTTPS)
+            || authority.ends_with(":443")
+            || head
+                .headers
+                .iter()
+                .any(|(name, value)| header_indicates_tls(name, value.as_bytes()));
+
+        if indicates_tls {
+            Self::MaybeTls
+        } else {
+            Self::Plain
+        }
+    }
+}
+
+fn header_indicates_tls(name: &HeaderName, value: &[u8]) -> bool {
+    let mentions = |word: &str| {
+        let mut windows = value.windows(word.len());
+        windows.any(|window| window.eq_ignore_ascii_case(word.as_bytes()))
+    };
+
+    match name.as_str() {
+        // A browser sends this only to HTTPS and to localhost. It does so even if the page's
+        // referrer policy hides `Origin` and `Referer`.
+        "sec-fetch-site" => true,
+        "x-forwarded-ssl" | "front-end-https" | "fastly-ssl" | "x-arr-ssl" => {
+            !value.eq_ignore_ascii_case(b"off")
+        }
+        "x-forwarded-port" => mentions("443"),
+        "x-forwarded-protocol" => mentions("https") || mentions("ssl"),
+        "origin" | "referer" | "forwarded" | "cf-visitor" => mentions("https"),
+        name => {
+            let may_name_scheme = name.starts_with("x-forwarded")
+                || name.ends_with("proto")
+                || name.ends_with("scheme");
+            may_name_scheme && mentions("https")
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use http::Request;
+
+    use super::{Transport::*, *};
+
+    #[test]
+    fn headers_of_proxies_and_browsers_indicate_tls() {
+        for (name, value, expected) in [
+            ("x-forwarded-proto", "https", MaybeTls),
+            ("x-forwarded-proto", "HTTPS, http", MaybeTls),
+            ("x-forwarded-proto", "http", Plain),
+            ("x_forwarded_proto", "https", MaybeTls),
+            ("x-forwarded-url", "https://api.test/a", MaybeTls),
+            ("x-forwarded-protocol", "ssl", MaybeTls),
+            ("x-forwarded-protocol", "https", MaybeTls),
+            ("x-forwarded-protocol", "http", Plain),
+            ("x-forwarded-port", "443", MaybeTls),
+            ("x-forwarded-port", "80", Plain),
+            ("x-forwarded-ssl", "on", MaybeTls),
+            ("x-forwarded-ssl", "off", Plain),
+            ("x-forwarded-for", "203.0.113.7", Plain),
+            ("forwarded", "for=_hidden;proto=\"https\"", MaybeTls),
+            ("forwarded", "proto=http", Plain),
+            ("cloudfront-forwarded-proto", "https", MaybeTls),
+            ("x-url-scheme", "https", MaybeTls),
+            ("cf-visitor", r#"{"scheme":"https"}"#, MaybeTls),
+            ("front-end-https", "On", MaybeTls),
+            ("origin", "https://shop.test", MaybeTls),
+            ("origin", "http://shop.test", Plain),
+            ("referer", "https://shop.test/cart", MaybeTls),
+            ("sec-fetch-site", "same-origin", MaybeTls),
+            ("user-agent", "bot (+https://bot.test)", Plain),
+        ] {
+            // The deciding line is not the first of its name.
+            let request = Request::post("/a").header(name, "off").header(name, value);
+            let (head, ()) = request.body(()).unwrap().into_parts();
+
+            let transport = Transport::of_request(&head, "api.test");
+            assert_eq!(transport, expected, "{name}: {value}");
+        }
+    }
+
+    #[test]
+    fn target_and_port_indicate_tls() {
+        for (target, authority, expected) in [
+            ("/a", "api.test:80", Plain),
+            ("/a", "api.test:443", MaybeTls),
+            ("http://api.test/a", "api.test", Plain),
+            ("https://api.test/a", "api.test", MaybeTls),
+        ] {
+            let (head, ()) = Request::post(target).body(()).unwrap().into_parts();
+
+            let transport = Transport::of_request(&head, authority);
+            assert_eq!(transport, expected, "{target} for {authority}");
+        }
+    }
+}
