@@ -42,6 +42,18 @@ jobs:
           generate-run-shell: false
       - run: ${{ matrix.command }}
 
+  upgrade:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          # The tier builds an earlier commit.
+          fetch-depth: 0
+      - run: rustup update stable
+      - uses: Swatinem/rust-cache@6323deb102c322ba6fcbdcafc7e3dddab59af2b6 # v2.9.2
+      - run: tests/run --install upgrade
+
   kubernetes:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
