@@ -89,7 +89,7 @@ pub(crate) async fn run(
     let mut signals = Signals::install()
         .map_err(|error| AppError::Internal(format!("cannot install signal handlers: {error}")))?;
 
-    log_starting(&source, &loaded);
+    log_starting(&loaded);
     loaded.settings.admin.load_token_file();
     fd_limit::raise(&loaded.settings);
 
@@ -127,7 +127,7 @@ pub(crate) async fn run(
     control.finish(proxy_result).await
 }
 
-fn log_starting(source: &ConfigSource, loaded: &LoadedConfig) {
+fn log_starting(loaded: &LoadedConfig) {
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
         pid = std::process::id(),
@@ -135,13 +135,6 @@ fn log_starting(source: &ConfigSource, loaded: &LoadedConfig) {
     );
     failpoint::announce();
     log_diagnostics(&loaded.warnings);
-
-    if source.is_quick_start() {
-        tracing::info!(
-            "no configuration file, using anonymous = \"share\": requests with no credentials or \
-             cookies count as one caller"
-        );
-    }
 }
 
 impl ControlLoop {

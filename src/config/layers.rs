@@ -167,14 +167,6 @@ impl ConfigSource {
         self.variable(DEFAULTS_VARIABLE) == Some("container")
     }
 
-    /// Returns whether oncegate runs as in the quick start: with `--upstream` and without a file.
-    ///
-    /// Only then does `anonymous` default to `"share"`. That is unsafe for an API with users: all
-    /// requests without credentials count as one caller, and so can get each other's responses.
-    pub(crate) fn is_quick_start(&self) -> bool {
-        self.file.is_none() && self.flags.upstream.is_some()
-    }
-
     /// Checks that an instance may run, given whether any layer sets `store.url`.
     ///
     /// # Errors
