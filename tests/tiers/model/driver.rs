@@ -7,7 +7,7 @@ use http::{HeaderMap, Method, StatusCode};
 use oncegate_core::idempotency::{
     Disposition, Expect, Intent, Outcome, Policy, ProbePlan, Rejection, RequestHead, StoreFailure,
     StoredResponse, SwapResult,
-    policy::OnUnknown,
+    policy::{OnUnknown, transport::Transport},
     protocol::{
         acquire::{self, Acquire, ProbeOutcome, Situation, UpstreamAccess},
         decide::{self, LocalExecution},
@@ -564,7 +564,7 @@ impl Protocol {
             target: "/",
             headers: &NO_HEADERS,
         };
-        let op = match decide::on_outcome(&self.policy, &request, outcome) {
+        let op = match decide::on_outcome(&self.policy, &request, Transport::Plain, outcome) {
             Disposition::Unknown { .. }
                 if lost && self.mutant == Some(Mutant::ReleaseOnLostResponse) =>
             {
