@@ -206,18 +206,18 @@ fn other_operation_ends_a_window_despite_faults() {
     };
     let failover = Budget {
         failovers: 1,
-        ..NO_FAULTS
+        ..lost_reply
     };
     let outage = Budget {
         outages: 1,
-        ..NO_FAULTS
+        ..lost_reply
     };
 
     for (name, budget) in [
         ("lost reply", lost_reply),
         ("crash, lease expiry", crash),
-        ("failover", failover),
-        ("outage", outage),
+        ("failover, lost reply", failover),
+        ("outage, lost reply", outage),
     ] {
         let protocol = Protocol::new(OnUnknown::Hold, REJECT, &WITH_OTHER_HEADERS, budget);
         assert_holds(&format!("hold: other headers, {name}"), protocol);
