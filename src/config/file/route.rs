@@ -186,7 +186,8 @@ pub(in crate::config) struct Key {
     #[schemars(extend("default" = ["header:Idempotency-Key"]))]
     pub(in crate::config) sources: List<KeySource>,
     /// Time after a request ends in which `request-hash` counts an identical request as a retry.
-    /// That holds even if the repetition is intentional.
+    /// That holds even if the repetition is intentional. The time that the request's upload took is
+    /// added, up to `retention`.
     #[schemars(extend("default" = "10s"))]
     pub(in crate::config) window: Located<BoundedDuration<100>>,
     /// Whether a request without a key gets 400.
@@ -256,7 +257,8 @@ pub(in crate::config) struct CallerHeaders {
     /// `caller-changed`.
     pub(in crate::config) include: List<HeaderName>,
     /// Headers that may differ in a retry, although they are named like a tenant or credential
-    /// header.
+    /// header, or are compared as [other headers](other-headers.md). `Cookie` stands for all
+    /// cookies.
     pub(in crate::config) exclude: List<HeaderName>,
 }
 
