@@ -75,7 +75,9 @@ fn waits(backend: &Backend) {
 /// There are more of them than the number of conflicts that one request may have in a row.
 fn take_turns(backend: &Backend) {
     let upstream = Upstream::payments();
-    let proxy = with_wait(with_window(backend.proxy(&upstream), "1h")).start();
+    let proxy = with_wait(with_window(backend.proxy(&upstream), "1h"))
+        .set("limits", "waiters_per_key = 40")
+        .start();
 
     let responses = parallel(40, |number| proxy.send(&switch(&number.to_string())));
 

@@ -110,10 +110,15 @@ impl ClaimRequest {
     /// Returns how long the completed record of a `request-hash` key is kept.
     ///
     /// A retry is recognized only once its whole body has arrived, which takes about as long as it
-    /// took the first time. That time must not count against the window.
+    /// took the first time. That time must not count against the window. Under 1% of the window is
+    /// not added, so that an ordinary record shows the configured value.
     pub fn extended_window(&self) -> Option<Duration> {
-        let extended = self.window?.saturating_add(self.upload_time);
-        Some(extended.min(self.retention))
+        let window = self.window?;
+        if self.upload_time < window / 100 {
+            return Some(window);
+        }
+
+        Some(window.saturating_add(self.upload_time).min(self.retention))
     }
 
     /// Replaces the record ID, fingerprint and caller tag with their HMACs, if `store.hash_key` is
@@ -314,17 +319,17 @@ mod tests {
 
     #[test]
     fn upload_extends_the_window_up_to_the_retention() {
-        let extended = |upload_seconds| {
+        let extended = |upload_millis| {
             let request = ClaimRequest {
                 window: Some(Duration::from_secs(10)),
-                upload_time: Duration::from_secs(upload_seconds),
+                upload_time: Duration::from_millis(upload_millis),
                 retention: Duration::from_secs(60),
                 ..samples::claim_request(&samples::policy())
             };
-            request.extended_window().unwrap().as_secs()
+            request.extended_window().unwrap().as_millis()
         };
 
-        assert_eq!([0, 25, 51].map(extended), [10, 35, 60]);
+        assert_eq!([99, 100, 51_000].map(extended), [10_000, 10_100, 60_000]);
     }
 
     #[test]

@@ -135,7 +135,7 @@ fn on_other_operation(policy: &Policy, current: &StoredRecord) -> Decision {
         State::Claimed if !current.is_outcome_unknown() => on_in_flight(policy, record.started_at),
         State::Claimed | State::Unknown { .. } => match policy.unknown {
             OnUnknown::Hold | OnUnknown::Retry => on_unknown_outcome(policy, current),
-            // A probe is built from the request that sends it, so it may look for the wrong one.
+            // A probe that found the first request would let this one execute after it.
             OnUnknown::Probe(_) => Decision::Reject(Rejection::OutcomeUnknown {
                 since: Some(record.started_at),
             }),

@@ -202,7 +202,13 @@ fn request_hash_is_resolved_by_its_stamp_and_then_kept_only_for_its_window() {
     proxy
         .send(&transfer("1"))
         .assert_problem(502, "outcome-unknown", "unknown");
-    proxy.send(&transfer("2")).assert_replayed(200);
+
+    // The route does not read the key, but its header makes this request another operation.
+    proxy
+        .send(&transfer("2"))
+        .assert_problem(409, "outcome-unknown", "unknown");
+    assert_eq!(api.upstream.requests().len(), 1);
+    proxy.send(&transfer("1")).assert_replayed(200);
 
     let target = format!("/records/{}", only_record(&proxy)["id"].as_str().unwrap());
     assert_eq!(

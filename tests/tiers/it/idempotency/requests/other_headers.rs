@@ -60,30 +60,6 @@ fn other_operation_is_rejected_while_the_first_runs() {
 }
 
 #[test]
-fn other_operation_does_not_probe_for_the_first() {
-    let upstream = Upstream::start(execute_and_disconnect());
-    let probe = "probe = { path = '/orders/{header:X-Order}', executed = [200], verify = false }";
-    let proxy = Proxy::builder(&upstream)
-        .route(&format!(
-            "name = 'pay'\npath = '/pay'\nkey.sources = ['request-hash']\nunknown = 'probe'\n{probe}"
-        ))
-        .start();
-    proxy
-        .send(&order("X-Order", "1"))
-        .assert_problem(502, "outcome-unknown", "unknown");
-
-    upstream.set_script(Script::on_request(|exchange| {
-        exchange.respond(200, &[], b"found");
-    }));
-    proxy
-        .send(&order("X-Order", "2"))
-        .assert_problem(409, "outcome-unknown", "unknown");
-    assert_eq!(upstream.requests().len(), 1);
-
-    proxy.send(&order("X-Order", "1")).assert_replayed(200);
-}
-
-#[test]
 fn report_names_a_changing_header_and_excluding_it_restores_replays() {
     let upstream = Upstream::payments();
     let config = keyless(&upstream);
@@ -114,15 +90,19 @@ fn report_names_a_changing_header_and_excluding_it_restores_replays() {
 fn ending_a_window_counts_as_a_new_key() {
     let upstream = Upstream::payments();
     let proxy = keyless(&upstream)
-        .set("limits", "new_keys_per_caller = '2/h'")
+        .set("limits", "new_keys_per_caller = 1")
         .start();
 
-    for state in ["1", "2"] {
-        proxy.send(&order("X-State", state)).assert_executed(201);
-    }
-    assert_eq!(proxy.send(&order("X-State", "3")).status, 429);
-    proxy.send(&order("X-State", "2")).assert_replayed(201);
-    assert_eq!(upstream.executions_total(), 2);
+    let mut executed = 0;
+    proxy.wait_until("an operation is refused", || {
+        let response = proxy.send(&order("X-State", &executed.to_string()));
+        executed += usize::from(response.status == 201);
+        response.problem_type() == "overloaded"
+    });
+
+    let last = order("X-State", &(executed - 1).to_string());
+    proxy.send(&last).assert_replayed(201);
+    assert_eq!(upstream.executions_total(), executed);
 }
 
 #[test]

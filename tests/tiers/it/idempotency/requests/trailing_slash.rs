@@ -24,6 +24,7 @@ fn retry_that_starts_before_the_redirect_gets_the_replay() {
     for rules in ["", "key.per_path = true", "key.sources = ['request-hash']"] {
         let upstream = upstream();
         let proxy = Proxy::builder(&upstream)
+            .defaults("caller_headers.exclude = ['X-Redirect']")
             .route(&format!("name = 'pay'\npath = '/payments'\n{rules}"))
             .start();
 
