@@ -1,14 +1,14 @@
 //! Judges whether a request has travelled without TLS. Only then can a redirect to its own URL with
 //! `https` be a refusal, and not the confirmation of a handler.
 
-use http::{HeaderName, request::Parts, uri::Scheme};
+use http::{HeaderMap, HeaderName, request::Parts, uri::Scheme};
 
 /// Whether TLS may have been used between the client and the upstream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Transport {
     /// Nothing indicates TLS.
     Plain,
-    /// A connection of oncegate uses TLS, or the request indicates that an earlier one did.
+    /// A connection of oncegate uses TLS, or the request indicates that an earlier one may have.
     MaybeTls,
 }
 
@@ -25,7 +25,7 @@ impl Transport {
                 .iter()
                 .any(|(name, value)| header_indicates_tls(name, value.as_bytes()));
 
-        if indicates_tls {
+        if indicates_tls || has_proxy_of_unknown_scheme(&head.headers) {
             Self::MaybeTls
         } else {
             Self::Plain
@@ -33,11 +33,29 @@ impl Transport {
     }
 }
 
+/// Returns whether a proxy has forwarded the request without saying that its client used `http`.
+/// nginx, for example, sends `X-Forwarded-Proto` only if it is configured to.
+fn has_proxy_of_unknown_scheme(headers: &HeaderMap) -> bool {
+    let mut has_proxy = false;
+
+    for (name, value) in headers {
+        match name.as_str() {
+            "x-forwarded-proto" if value == "http" => return false,
+            "forwarded" if mentions(value.as_bytes(), "proto=http") => return false,
+            "forwarded" | "x-forwarded-for" | "x-forwarded-host" | "x-real-ip" => has_proxy = true,
+            _ => {}
+        }
+    }
+    has_proxy
+}
+
+fn mentions(value: &[u8], word: &str) -> bool {
+    let mut windows = value.windows(word.len());
+    windows.any(|window| window.eq_ignore_ascii_case(word.as_bytes()))
+}
+
 fn header_indicates_tls(name: &HeaderName, value: &[u8]) -> bool {
-    let mentions = |word: &str| {
-        let mut windows = value.windows(word.len());
-        windows.any(|window| window.eq_ignore_ascii_case(word.as_bytes()))
-    };
+    let mentions = |word| mentions(value, word);
 
     match name.as_str() {
         // A browser sends this only to HTTPS and to localhost. It does so even if the page's
@@ -79,7 +97,9 @@ mod tests {
             ("x-forwarded-port", "80", Plain),
             ("x-forwarded-ssl", "on", MaybeTls),
             ("x-forwarded-ssl", "off", Plain),
-            ("x-forwarded-for", "203.0.113.7", Plain),
+            ("x-forwarded-for", "203.0.113.7", MaybeTls),
+            ("x-real-ip", "203.0.113.7", MaybeTls),
+            ("forwarded", "for=203.0.113.7", MaybeTls),
             ("forwarded", "for=_hidden;proto=\"https\"", MaybeTls),
             ("forwarded", "proto=http", Plain),
             ("cloudfront-forwarded-proto", "https", MaybeTls),

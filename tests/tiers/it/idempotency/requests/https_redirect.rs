@@ -48,7 +48,10 @@ fn retry_over_https_executes_after_the_redirect() {
         let plain = Req::pay("k");
 
         proxy.send(&plain).assert_released(301);
-        let forwarded = plain.clone().header("X-Forwarded-Proto", "http");
+        let forwarded = plain
+            .clone()
+            .header("X-Forwarded-For", "203.0.113.7")
+            .header("X-Forwarded-Proto", "http");
         proxy.send(&forwarded).assert_released(301);
         wait_for_recent(&proxy, "pay", &["2 301 released"]);
 
@@ -68,6 +71,7 @@ fn handler_behind_a_tls_terminator_executes_once() {
             over_https(Req::pay("proto")),
             over_https(Req::pay("hop")).header("Connection", "X-Forwarded-Proto"),
             Req::pay("forwarded").header("Forwarded", "for=203.0.113.7;proto=https"),
+            Req::pay("no-scheme").header("X-Forwarded-For", "203.0.113.7"),
             Req::pay("ssl").header("X-Forwarded-Ssl", "on"),
             Req::pay("origin").header("Origin", "https://api.test"),
             Req::pay("hidden-origin")
