@@ -16,7 +16,8 @@
 //! ```
 //!
 //! A takeover requires `unknown = "retry"`, or a probe that reports "not executed" after the
-//! `probe.settle` period.
+//! `probe.settle` period. Without a key, another operation can also take over a completed record,
+//! which `Restore` then puts back. See [`turns`].
 //!
 //! A record in any state expires when its retention ends, by the store's clock.
 
@@ -28,3 +29,4 @@ pub mod late_outcome;
 pub mod operator;
 pub mod rejection;
 pub mod swap;
+pub mod turns;

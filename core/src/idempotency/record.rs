@@ -20,7 +20,7 @@ use http::StatusCode;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
 use self::{
-    details::{AttemptHeaders, RequestDetails},
+    details::{AttemptHeaders, Predecessors, RequestDetails},
     response::StoredResponse,
 };
 use super::identity::{
@@ -345,15 +345,22 @@ impl Record {
     /// Returns the hashes of the request's other headers. A record without them, or with those of
     /// another attempt, matches every retry.
     pub fn other_headers(&self) -> Option<&OtherHeaders> {
+        Some(&self.attempt_headers()?.hashes)
+    }
+
+    pub(super) fn attempt_headers(&self) -> Option<&AttemptHeaders> {
         let stored = self.details.as_ref()?.other_headers.as_ref()?;
-        (stored.token == self.token).then_some(&stored.hashes)
+        (stored.token == self.token).then_some(stored)
     }
 
     /// Stores `hashes` as the other headers of this record's attempt.
-    pub(super) fn set_other_headers(&mut self, hashes: OtherHeaders) {
-        let token = self.token;
+    pub(super) fn set_other_headers(&mut self, hashes: OtherHeaders, predecessors: Predecessors) {
         let details = Arc::make_mut(self.details.get_or_insert_default());
-        details.other_headers = Some(AttemptHeaders { token, hashes });
+        details.other_headers = Some(AttemptHeaders {
+            token: self.token,
+            hashes,
+            predecessors,
+        });
     }
 
     /// Returns a copy marked unknown with [`UnknownReason::LeaseExpired`], whatever its state was.
@@ -398,8 +405,8 @@ impl Record {
         };
 
         // The response answers the same attempt, so it must not reach anyone else either.
-        if let Some(hashes) = self.other_headers() {
-            resolved.set_other_headers(*hashes);
+        if let Some(stored) = self.attempt_headers() {
+            resolved.set_other_headers(stored.hashes, stored.predecessors);
         }
         resolved
     }

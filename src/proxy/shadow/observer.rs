@@ -12,7 +12,7 @@ use oncegate_core::{
         Admission, Caller, CancelHeader, Claim, ClaimRequest, Decision, Disposition, Expect,
         Fields, Fingerprint, IdempotencyKey, Record, Rejection, RequestHead, StoredRecord,
         SwapResult,
-        protocol::decide,
+        protocol::{decide, turns::Turns},
         shadow::{self, ShadowDecision},
     },
     routes::Route,
@@ -162,6 +162,7 @@ impl Observer {
         let time_limit = self.config.settings.store_timeout * CLAIM_TIMEOUT_FACTOR;
         let wait_deadline = Instant::now() + self.route.policy.in_flight.wait_timeout();
 
+        let mut turns = Turns::default();
         let mut expect = Expect::Absent;
         loop {
             let result = tokio::time::timeout(time_limit, self.claim_record(claim, expect)).await;
@@ -170,6 +171,10 @@ impl Observer {
                 ClaimResult::Repeated(prediction) => return Ok(Some(prediction)),
                 ClaimResult::OtherOperation(decision, other) => (decision, other),
             };
+
+            if let Err(rejection) = turns.observe(claim, &other) {
+                return Ok(Some(ShadowDecision::Reject(rejection)));
+            }
 
             (expect, claim.previous) = match decision {
                 Decision::EndWindow(completed) => {

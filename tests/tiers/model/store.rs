@@ -64,7 +64,7 @@ impl Protocol {
             } else {
                 State::Claimed
             };
-            Box::new(self.claim(holder).record(state))
+            Box::new(self.claim_with_previous(world, holder).record(state))
         });
         Claim {
             previous,
@@ -86,7 +86,8 @@ impl Protocol {
                     response: None,
                 },
             };
-            let record = self.mutate_record(self.claim(stored.token).record(state));
+            let claim = self.claim_with_previous(world, stored.token);
+            let record = self.mutate_record(claim.record(state));
             RecordSlot::new(
                 record,
                 StoreTime(NOW.0 - Duration::from_secs(stored.idle.into())),

@@ -7,7 +7,7 @@ use std::{fmt, time::Duration};
 
 use http::{HeaderMap, HeaderName};
 use sfv::{BareItemFromInput, KeyRef, Parser, visitor::ParameterVisitor};
-use uuid::{Uuid, fmt::Hyphenated};
+use uuid::{Uuid, Variant, fmt::Hyphenated};
 
 use crate::idempotency::{
     message::{
@@ -134,14 +134,12 @@ impl IdempotencyKey {
     }
 
     /// Returns whether two users cannot have chosen this key by coincidence: one of its parts
-    /// contains a UUID of version 4 or 7, is a ULID, or is 32 hexadecimal digits.
+    /// contains a random UUID, is a ULID, or is 32 hexadecimal digits.
     pub(super) fn is_random(&self) -> bool {
         self.parts().map(str::as_bytes).any(|part| {
-            // A counter that is padded with zeros can have the length of the last two forms.
-            let has_letter = || part.iter().any(u8::is_ascii_alphabetic);
             let is_hex = || part.len() == 32 && part.iter().all(u8::is_ascii_hexdigit);
 
-            contains_random_uuid(part) || ((is_ulid(part) || is_hex()) && has_letter())
+            contains_random_uuid(part) || ((is_ulid(part) || is_hex()) && has_letter(part))
         })
     }
 
@@ -208,8 +206,20 @@ impl IdempotencyKey {
 
 fn contains_random_uuid(text: &[u8]) -> bool {
     text.windows(Hyphenated::LENGTH)
-        .filter_map(|candidate| Uuid::try_parse_ascii(candidate).ok())
-        .any(|uuid| matches!(uuid.get_version_num(), 4 | 7))
+        .any(|candidate| match Uuid::try_parse_ascii(candidate) {
+            Ok(uuid) => match (uuid.get_version_num(), uuid.get_variant()) {
+                (4 | 7, _) => true,
+                (1..=8, Variant::RFC4122) => false,
+                // Stripe's Python library writes 16 random bytes in this form, without a version.
+                _ => has_letter(candidate),
+            },
+            Err(_) => false,
+        })
+}
+
+/// Tells random digits from a counter that is padded with zeros.
+fn has_letter(text: &[u8]) -> bool {
+    text.iter().any(u8::is_ascii_alphabetic)
 }
 
 /// A ULID is 128 bits in 26 digits of Crockford's Base32, so its first digit is at most 7.

@@ -60,7 +60,7 @@ pub enum Difference {
 impl OtherHeaders {
     /// Returns how `self` differs from the `first` request, or `None` if it is a retry.
     pub fn difference_from(&self, first: &Self) -> Option<Difference> {
-        // A user's first request may have had no session yet, and the retry may have one.
+        // If the first request named nobody, its sender may have logged in since.
         let first_named_user = !first.user.is_empty() || !first.session.is_empty();
         let names_other_user =
             self.user.differs_from(&first.user) || self.session.differs_from(&first.session);
@@ -75,6 +75,13 @@ impl OtherHeaders {
         }
     }
 
+    /// Returns a short ID that tells this operation without a key from the others on its record.
+    /// It is never zero.
+    pub fn operation_id(&self) -> u32 {
+        let [a, b, c, d, ..] = self.operation.values;
+        u32::from_be_bytes([a, b, c, d]).max(1)
+    }
+
     /// Returns whether the request has none of the compared headers.
     pub fn is_empty(&self) -> bool {
         [self.operation, self.user, self.session, self.credentials]
@@ -86,7 +93,8 @@ impl OtherHeaders {
 /// The hash of one group of headers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct HeaderHash {
-    /// A hash of the rules that have selected the headers, or zeros if none were adjusted.
+    /// Identifies the rules that have selected the headers. Hashes with other rules are not
+    /// compared.
     pub rules: [u8; 4],
     /// An HMAC of their names and values, or zeros if the request has none of them.
     pub values: [u8; 12],
@@ -104,16 +112,17 @@ impl HeaderHash {
     }
 }
 
-/// A Bloom filter of 256 bits. Its items are the HMACs of single headers.
+/// A Bloom filter of 128 bits. Its items are the HMACs of single headers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct HeaderFilter(pub [u8; 32]);
+pub struct HeaderFilter(pub [u8; 16]);
 
 impl HeaderFilter {
-    /// Each of this many bytes of an item is the number of a bit.
+    /// Each of this many bytes of an item selects a bit.
     const BITS_PER_ITEM: usize = 4;
 
     fn insert(&mut self, item: &[u8; 32]) {
-        for &bit in &item[..Self::BITS_PER_ITEM] {
+        for &byte in &item[..Self::BITS_PER_ITEM] {
+            let bit = byte % 128;
             self.0[usize::from(bit / 8)] |= 1 << (bit % 8);
         }
     }
@@ -270,27 +279,22 @@ impl<'a> HeaderSelection<'a> {
     /// Hashes whatever a reload or a later release can change about the selection of `group`.
     fn hash_rules(&self, group: Group) -> [u8; 4] {
         let exempt = &self.policy.scope.caller_headers.exempt;
-        let mut adjusted: Vec<_> = exempt
-            .iter()
-            .filter(|name| self.belongs_to(group, name))
-            .collect();
 
-        let mut digest = match group {
+        match group {
             Group::AllButIgnored => {
-                adjusted.extend(self.lookup_headers());
-                names::digest_of_lists()
-            }
-            Group::DryRun | Group::User | Group::Session | Group::GuestCredentials => {
-                if adjusted.is_empty() {
-                    return HeaderHash::default().rules;
-                }
-                Digest::new(DOMAIN)
-            }
-        };
+                let configured = exempt.iter().chain(self.lookup_headers());
+                let mut names = Vec::from_iter(configured.map(|name| name.as_str().as_bytes()));
+                names.sort_unstable();
 
-        adjusted.sort_unstable_by_key(|name| name.as_str());
-        digest.list(adjusted.iter().map(|name| name.as_str().as_bytes()));
-        prefix(&digest.finish())
+                let mut digest = names::digest_of_lists();
+                digest.list(names.into_iter());
+                prefix(&digest.finish())
+            }
+            Group::Session => [u8::from(exempt.contains(&header::COOKIE)); 4],
+            // Exempting one of these headers must not stop the comparison of the others. If an
+            // earlier record covers that header, its retries are refused instead.
+            Group::DryRun | Group::User | Group::GuestCredentials => HeaderHash::default().rules,
+        }
     }
 
     /// Hashes the request's headers in `group`, and adds each of them to `filter`.

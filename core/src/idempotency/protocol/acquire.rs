@@ -38,6 +38,7 @@ use super::{
     decide::{self, Decision, LocalExecution, Settlement, StoreFailure},
     rejection::{Overload, Rejection},
     swap::{Expect, SwapResult},
+    turns::Turns,
 };
 use crate::idempotency::{
     policy::{OnStoreDown, Policy},
@@ -328,9 +329,7 @@ pub struct Acquire {
     /// Whether a probe has confirmed that the operation was executed. If so, this request never
     /// executes it.
     is_execution_confirmed: bool,
-    /// Whether this request has no key, and has found a record of its own operation. If so, it is a
-    /// retry, and never replaces the record of another operation.
-    is_known_retry: bool,
+    turns: Turns,
 
     starts: u8,
     conflicts: u8,
@@ -604,11 +603,9 @@ impl Acquire {
             policy, request, ..
         } = *situation;
 
-        let is_other_operation = request.is_other_operation(&current.record);
-        if is_other_operation && self.is_known_retry {
-            return Step::Reject(Rejection::WindowEnded);
+        if let Err(rejection) = self.turns.observe(request, &current.record) {
+            return Step::Reject(rejection);
         }
-        self.is_known_retry = request.window.is_some() && !is_other_operation;
 
         let mut decision = decide::on_existing(policy, request, &current);
         if let Some(local) = situation.local {
@@ -628,7 +625,7 @@ impl Acquire {
             Decision::Wait => {
                 // Many operations can take turns with one record, and each turn causes a conflict
                 // for all others. The wait timeout limits how often that happens.
-                if is_other_operation {
+                if request.is_other_operation(&record) {
                     self.conflicts = 0;
                 }
                 self.wait(record.started_at, situation)

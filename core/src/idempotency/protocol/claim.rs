@@ -2,7 +2,7 @@
 
 use std::{ops::Deref, str::FromStr, sync::Arc, time::Duration};
 
-use super::swap::Write;
+use super::{swap::Write, turns};
 use crate::idempotency::{
     identity::{
         caller::{CallerTag, RecordId},
@@ -102,9 +102,14 @@ impl ClaimRequest {
         self.other_headers?.difference_from(record.other_headers()?)
     }
 
+    /// Returns whether the request has no key, and is identified by its hash instead.
+    pub fn is_request_hash(&self) -> bool {
+        self.window.is_some()
+    }
+
     /// Returns whether this request has no key, and is another operation than the one in `record`.
     pub fn is_other_operation(&self, record: &Record) -> bool {
-        self.window.is_some() && self.difference_from(record) == Some(Difference::Operation)
+        self.is_request_hash() && self.difference_from(record) == Some(Difference::Operation)
     }
 
     /// Returns how long the completed record of a `request-hash` key is kept.
@@ -177,9 +182,9 @@ impl Claim {
 
         // Without a key, even the absence of a header tells this operation from the next one.
         if let Some(hashes) = self.other_headers
-            && (self.window.is_some() || !hashes.is_empty())
+            && (self.is_request_hash() || !hashes.is_empty())
         {
-            record.set_other_headers(hashes);
+            record.set_other_headers(hashes, turns::predecessors(self));
         }
         record
     }

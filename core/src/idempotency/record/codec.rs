@@ -42,7 +42,9 @@ use http::{HeaderName, HeaderValue, Method, StatusCode};
 
 use super::{
     ClaimToken, Record, RecordSummary, RouteName, State, StateKind, UnknownReason, WallMillis,
-    details::{AttemptHeaders, MAX_REFERENCES, Reference, References, RequestDetails},
+    details::{
+        AttemptHeaders, MAX_REFERENCES, Predecessors, Reference, References, RequestDetails,
+    },
     response::{HeaderList, NotStored, StoredBody, StoredResponse},
 };
 use crate::idempotency::{
@@ -116,7 +118,7 @@ const REFERENCES_ENCRYPTED: u8 = 1;
 
 /// The start of the field with the other headers: its type, and the length of the rest. Most
 /// records omit the field, so this tells it from one that a later release has added.
-const OTHER_HEADERS_START: [u8; 2] = [b'H', 112];
+const OTHER_HEADERS_START: [u8; 2] = [b'H', 124];
 
 /// The status of a response that has none, because its record was resolved without a response.
 const NO_STATUS: u16 = 0;
@@ -364,7 +366,7 @@ fn put_length(out: &mut Vec<u8>, mut length: usize) {
 /// time of the first attempt, if this record took over an earlier one
 /// flag that says whether the references are encrypted
 /// references (length, bytes)
-/// other headers, if any (type, length, claim token, four hashes, filter)
+/// other headers, if any (type, length, claim token, four hashes, filter, predecessors)
 /// fields of later releases, up to the end
 /// ```
 fn encode_details(details: &RequestDetails) -> Vec<u8> {
@@ -400,22 +402,25 @@ fn encode_details(details: &RequestDetails) -> Vec<u8> {
     out
 }
 
-fn put_other_headers(out: &mut Vec<u8>, AttemptHeaders { token, hashes }: &AttemptHeaders) {
+fn put_other_headers(out: &mut Vec<u8>, stored: &AttemptHeaders) {
     let OtherHeaders {
         operation,
         user,
         session,
         credentials,
         filter,
-    } = hashes;
+    } = &stored.hashes;
 
     out.extend_from_slice(&OTHER_HEADERS_START);
-    out.extend_from_slice(&token.0);
+    out.extend_from_slice(&stored.token.0);
     for hash in [operation, user, session, credentials] {
         out.extend_from_slice(&hash.rules);
         out.extend_from_slice(&hash.values);
     }
     out.extend_from_slice(&filter.0);
+    for id in stored.predecessors {
+        out.extend_from_slice(&id.to_be_bytes());
+    }
 }
 
 /// Like [`put_bytes`], where an empty value stands for `None`.
@@ -575,7 +580,17 @@ impl Reader {
             credentials: self.header_hash()?,
             filter: HeaderFilter(self.array()?),
         };
-        Ok(Some(AttemptHeaders { token, hashes }))
+
+        let mut predecessors = Predecessors::default();
+        for id in &mut predecessors {
+            *id = u32::from_be_bytes(self.array()?);
+        }
+
+        Ok(Some(AttemptHeaders {
+            token,
+            hashes,
+            predecessors,
+        }))
     }
 
     fn header_hash(&mut self) -> Result<HeaderHash, DecodeError> {

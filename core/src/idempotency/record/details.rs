@@ -56,7 +56,13 @@ pub struct AttemptHeaders {
     pub token: ClaimToken,
     /// The hashes of the headers.
     pub hashes: OtherHeaders,
+    /// The [IDs](OtherHeaders::operation_id) of the latest operations without a key that have had
+    /// this record before, newest first. Unused places are zero.
+    pub predecessors: Predecessors,
 }
+
+/// See [`AttemptHeaders::predecessors`].
+pub type Predecessors = [u32; 7];
 
 /// The references of one record.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

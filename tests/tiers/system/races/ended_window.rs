@@ -10,6 +10,7 @@ use crate::support::{
 };
 
 on_stores!([postgres, redis], waiting_retry_never_executes => waiting_retry);
+on_stores!([postgres, redis], waiter_notices_the_turn_of_an_identical_request => waiting_twin);
 
 fn waiting_retry(backend: &Backend) {
     for other_status in [201, 429] {
@@ -48,4 +49,30 @@ fn waiting_retry(backend: &Backend) {
         }
         assert_eq!(upstream.requests().len(), 2);
     }
+}
+
+fn waiting_twin(backend: &Backend) {
+    let (upstream, latch) = Upstream::with_latch();
+    let [busy, paused] =
+        [(); 2].map(|()| with_wait(with_window(backend.proxy(&upstream), "1h")).start());
+    let order = |id| Req::post("/pay").auth("a").header("X-Order", id);
+
+    let mut first = order("1").begin(busy.address());
+    upstream.wait_requests(1);
+    let [mut twin, mut fourth] = ["2", "4"].map(|id| order(id).begin(paused.address()));
+    paused.wait_for_waiters(2);
+
+    // Neither waiter sees the record of the second order.
+    paused.sigstop();
+    latch.open();
+    first.response().assert_executed(201);
+    for id in ["2", "3"] {
+        busy.send(&order(id)).assert_executed(201);
+    }
+    paused.sigcont();
+
+    twin.response()
+        .assert_problem(409, "outcome-unknown", "unknown");
+    fourth.response().assert_executed(201);
+    assert_eq!(upstream.executions_total(), 4);
 }

@@ -23,20 +23,26 @@ const IGNORED_NAMES: &[&str] = &[
     "dnt", "downlink", "dpr", "early-data", "ect", "pragma", "priority", "rtt", "save-data",
     "upgrade-insecure-requests", "viewport-width",
     // These describe the transport.
-    "cdn-loop", "connection", "expect", "forwarded", "host", "http2-settings", "keep-alive",
-    "max-forwards", "proxy-connection", "te", "trailer", "transfer-encoding", "upgrade", "via",
-    "x-real-ip",
+    "alt-used", "cdn-loop", "connection", "expect", "forwarded", "host", "http2-settings",
+    "keep-alive", "max-forwards", "proxy-connection", "te", "trailer", "transfer-encoding",
+    "upgrade", "via", "x-appengine-user-ip", "x-nf-client-connection-ip", "x-originating-ip",
+    "x-real-ip", "x-remote-addr",
     // These describe the bytes of the body, which the fingerprint may normalize.
     "content-digest", "content-length", "content-md5", "content-type", "digest", "repr-digest",
     "x-amz-content-sha256",
     // These hold the time of an attempt, or the time that it has left.
     "connect-time", "connect-timeout-ms", "date", "grpc-timeout", "total-route-time", "x-amz-date",
-    "x-date", "x-ms-date", "x-queue-start", "x-request-start", "x-request-time", "x-timer",
+    "x-date", "x-ms-date", "x-queue-start", "x-request-start", "x-request-time",
+    "x-server-timeout", "x-timer",
     // Tools and hops add these.
     "adrum", "b3", "baggage", "cart-hash", "dpop", "hx-current-url", "newrelic", "request-context",
     "singularityheader", "sw8", "x-acf-sensor-data", "x-amz-cf-id", "x-amzn-oidc-data",
     "x-arr-log-id", "x-dtc", "x-dtpc", "x-dtreferer", "x-fapi-interaction-id", "x-goog-api-client",
     "x-inertia-version", "x-socket-id", "x-unique-id", "x-varnish",
+    // Platforms and queues add these, and oncegate itself removes the last.
+    "function-execution-id", "rndr-id", "upstash-retried", "x-appengine-request-log-id",
+    "x-aws-sqsd-receive-count", "x-cloudtasks-tasketa", "x-cloudtasks-taskexecutioncount",
+    "x-cloudtasks-taskpreviousresponse", "x-ot-span-context", "idempotency-record-id",
 ];
 
 #[rustfmt::skip]
@@ -78,7 +84,10 @@ static SESSION_COOKIE: LazyLock<Regex> = LazyLock::new(|| {
 /// key may change it.
 pub(super) fn is_ignored(name: &HeaderName) -> bool {
     let text = name.as_str();
-    if IGNORED_NAMES.contains(&text) || is_client_header(name) || is_tool_header(name) {
+    let is_listed = IGNORED_NAMES
+        .iter()
+        .any(|listed| is_same_name(listed, text));
+    if is_listed || is_client_header(name) || is_tool_header(name) {
         return true;
     }
 
@@ -88,7 +97,11 @@ pub(super) fn is_ignored(name: &HeaderName) -> bool {
     }
 
     let letters = without_punctuation(text);
-    IGNORED_PREFIXES.iter().any(|start| text.starts_with(start))
+    let starts_with = |prefix: &&str| {
+        let start = text.get(..prefix.len());
+        start.is_some_and(|start| is_same_name(start, prefix))
+    };
+    IGNORED_PREFIXES.iter().any(starts_with)
         || IGNORED_WORDS.iter().any(|word| letters.contains(word))
 }
 

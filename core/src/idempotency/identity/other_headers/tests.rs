@@ -115,6 +115,8 @@ fn without_a_key_every_header_counts_unless_it_is_ignored() {
         "postman-token",
         "x-stainless-retry-count",
         "x-forwarded-for",
+        "x_forwarded_proto",
+        "x_real_ip",
         "traceparent",
         "x_request_id",
         "requestverificationtoken",
@@ -224,6 +226,8 @@ fn users_are_not_compared_with_a_random_key() {
     for key in [
         UUID,
         "order:01890A5D-AC96-774B-BCCE-B302099A8057:1",
+        "9f86d081-884c-1d65-2a2f-eaa0c55ad015",
+        "9f86d081-884c-cd65-9a2f-eaa0c55ad015",
         "01ARZ3NDEKTSV4RRFFQ69G5FAV",
         "9f86d081884c7d659a2feaa0c55ad015",
     ] {
@@ -235,6 +239,7 @@ fn users_are_not_compared_with_a_random_key() {
         // Versions 1 and 5 are made from a time and from a name.
         "c232ab00-9414-11ec-b3c8-9f6bdeced846",
         "2ed6657d-e927-568b-95e1-2665a8aea6a2",
+        "00000000-0000-0000-0000-000000000001",
         "00000000000000000000000001",
         "00000000000000000000000000000001",
         "81ARZ3NDEKTSV4RRFFQ69G5FAV",
@@ -290,11 +295,9 @@ fn certificate_of_another_pod_is_the_same_user() {
 }
 
 #[test]
-fn exempting_a_header_applies_to_earlier_records_too() {
+fn exempting_a_hop_or_the_cookies_applies_to_earlier_records_too() {
     for (sender, name, value) in [
         (Sender::without_key as fn() -> Sender, "x-hop", "1"),
-        (|| Sender::with_key("order-1"), "x-dry-run", "1"),
-        (|| Sender::with_key("order-1"), "x-member-id", "1"),
         (|| Sender::with_key("order-1"), "cookie", "sid=1"),
     ] {
         let exempting = sender().exempting(name);
@@ -307,13 +310,18 @@ fn exempting_a_header_applies_to_earlier_records_too() {
 }
 
 #[test]
-fn exempting_one_kind_of_header_leaves_the_others_compared() {
+fn exempting_one_header_leaves_the_others_compared() {
     let first = Sender::with_key("order-1").hash(&[("x-member-id", "1"), ("cookie", "sid=1")]);
 
-    for name in ["cookie", "x-hop"] {
+    for name in ["cookie", "x-hop", "x-device-id"] {
         let sender = Sender::with_key("order-1").exempting(name);
         let second = sender.hash(&[("x-member-id", "2"), ("cookie", "sid=1")]);
         assert_eq!(second.difference_from(&first), USER, "{name}");
+    }
+
+    for name in ["x-dry-run", "x-member-id"] {
+        let sender = Sender::with_key("order-1").exempting(name);
+        assert_eq!(sender.changes(name), None, "{name}");
     }
 }
 

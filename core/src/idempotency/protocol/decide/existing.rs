@@ -80,7 +80,7 @@ pub fn on_existing(policy: &Policy, request: &ClaimRequest, current: &StoredReco
 
     match request.difference_from(record) {
         Some(Difference::User) => return Decision::Reject(Rejection::CallerChanged),
-        Some(Difference::Operation) if request.window.is_some() => {
+        Some(Difference::Operation) if request.is_request_hash() => {
             return on_other_operation(policy, current);
         }
         Some(Difference::Operation) => return Decision::Reject(Rejection::KeyReused),

@@ -269,21 +269,24 @@ fn format_of_other_headers_is_stable() {
                 user: hash(b"rul2", b"user........"),
                 session: hash(b"rul3", b"session....."),
                 credentials: hash(b"rul4", b"credentials."),
-                filter: HeaderFilter([0xF1; 32]),
+                filter: HeaderFilter([0xF1; 16]),
             },
+            predecessors: [0x0102_0304, 0, 0, 0, 0, 0, 0],
         }),
         later_fields: b"\x05later".to_vec(),
         ..RequestDetails::default()
     };
 
-    // The type `H` and the length 0x70 precede the token.
+    // The type `H` and the length 0x7C precede the token.
     let field = [
-        &b"H\x70the claim token."[..],
+        &b"H\x7Cthe claim token."[..],
         b"rul1operation...rul2user........rul3session.....rul4credentials.",
-        &[0xF1; 32],
+        &[0xF1; 16],
+        &[1, 2, 3, 4],
+        &[0; 24],
     ]
     .concat();
-    assert_eq!(field.len(), 2 + 0x70);
+    assert_eq!(field.len(), 2 + 0x7C);
 
     let encoded = encode_claimed_with(details.clone());
     assert!(encoded.ends_with(&[&field, &details.later_fields[..]].concat()));
@@ -628,6 +631,7 @@ prop_compose! {
             other_headers: other_headers.map(|byte| AttemptHeaders {
                 token: ClaimToken([byte; 16]),
                 hashes: samples::other_headers(byte),
+                predecessors: [byte.into(); 7],
             }),
             later_fields,
         }

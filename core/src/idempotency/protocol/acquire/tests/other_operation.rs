@@ -22,7 +22,7 @@ fn record_of(operation: u8, state: State) -> Record {
         retention: WINDOW,
         ..*record(state)
     };
-    record.set_other_headers(samples::other_headers(operation));
+    record.set_other_headers(samples::other_headers(operation), [0; 7]);
     record
 }
 
@@ -56,8 +56,14 @@ fn it_waits_and_then_replaces_the_completed_record() {
 }
 
 #[test]
-fn retry_that_has_found_its_record_never_replaces_another() {
-    for other in [running(ON), finished(ON)] {
+fn waiting_retry_is_refused_once_another_operation_has_replaced_its_record() {
+    let mut other = samples::claim(3, &samples::policy());
+    other.request.window = Some(WINDOW);
+    other.request.other_headers = Some(samples::other_headers(ON));
+    other.previous = Some(Box::new(record_of(OFF, State::Completed(response()))));
+
+    for state in [State::Claimed, State::Completed(response())] {
+        let other = found_record(other.record(state), SECOND);
         let mut request = switching_off(OnUnknown::Retry);
 
         assert_eq!(request.next(running(OFF)), WAIT);
