@@ -3,7 +3,7 @@
 //!
 //! | Hash | With a key | With `request-hash` |
 //! |---|---|---|
-//! | `operation` | The headers that ask for a dry run | Every header that is not [ignored](names::is_ignored) |
+//! | `operation` | The headers that ask for a dry run | All but the ignored headers |
 //! | `user` | The headers that name a user | None, because `operation` has them |
 //! | `session` | The session cookies | The same |
 //! | `credentials` | Those of a guest, whose ID cannot replace them | The same |

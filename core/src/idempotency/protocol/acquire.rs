@@ -12,7 +12,7 @@
 //! | A cancellation | `Claim`, `ConfirmCancellation`, `Reject` |
 //! | A live claim | `Claim`, `Reject`; or `Claim`, `Wait`, and `Claim` again |
 //! | An unknown outcome | See the next table. |
-//! | Without a key, another operation's completed record | `Claim`, `Claim` as a takeover, `Execute` |
+//! | Another operation's completed record | `Claim`, `Claim` as a takeover, `Execute` |
 //!
 //! | The route's `unknown` setting | Steps |
 //! |---|---|

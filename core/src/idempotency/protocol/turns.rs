@@ -76,8 +76,8 @@ impl Turns {
             }
         }
 
-        // The list is too short to tell. Only a request that has seen its own operation has a reason
-        // to think that it is a retry.
+        // The list is too short to tell. Only a request that has seen its own operation has a
+        // reason to think that it is a retry.
         if earlier.operation_id == own_id {
             return Err(Rejection::WindowEnded);
         }

@@ -105,7 +105,7 @@ pub(super) fn is_ignored(name: &HeaderName) -> bool {
         || IGNORED_WORDS.iter().any(|word| letters.contains(word))
 }
 
-/// Returns a digest of the lists that [`is_ignored`] uses, so that they can grow in a later release.
+/// Returns a digest of the lists that [`is_ignored`] uses, so that they can grow later.
 pub(super) fn digest_of_lists() -> Digest {
     static DIGEST: LazyLock<Digest> = LazyLock::new(|| {
         let mut digest = Digest::new(DOMAIN);
