@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use http::{HeaderName, Request, StatusCode, Uri, Version, header, request::Parts};
+use http::{HeaderName, Request, StatusCode, Uri, Version, header, request::Parts, uri::Scheme};
 use http_body_util::BodyExt;
 use oncegate_core::{
     idempotency::{
@@ -66,6 +66,7 @@ pub(super) struct InboundHead {
     /// Set if the peer seems to be a proxy that is missing from `server.trusted_proxies`.
     placeholder: Option<Placeholder>,
     is_encrypted: bool,
+    /// What is known about TLS, apart from the headers that remain in `parts`.
     pub(super) transport: Transport,
     /// The request's route, if it has `key.forward = false` and so removes the idempotency key's
     /// headers from the outbound head. It is set after routing, when `self` is already in an `Arc`.
@@ -82,12 +83,14 @@ impl RequestContext {
         mut parts: Parts,
         validated: ValidatedHead,
     ) -> Self {
-        // This reads the forwarding headers, so it must precede any change to them. An upstream
-        // that is reached over TLS may take every request for an HTTPS request.
-        let transport = if client.is_encrypted() || config.upstream.settings().tls.is_some() {
+        // An upstream that is reached over TLS may take every request for an HTTPS request.
+        let uses_tls = client.is_encrypted()
+            || config.upstream.settings().tls.is_some()
+            || parts.uri.scheme() == Some(&Scheme::HTTPS);
+        let mut transport = if uses_tls {
             Transport::MaybeTls
         } else {
-            Transport::of_request(&parts, &validated.authority)
+            Transport::Plain
         };
 
         let mut placeholder = None;
@@ -97,7 +100,10 @@ impl RequestContext {
         {
             warn_about_untrusted_peer(&config, peer, header);
 
-            // This must see the headers before any of them is removed.
+            // These two must see the headers before any of them is removed.
+            if transport == Transport::Plain {
+                transport = Transport::of_request(&parts.headers, &validated.authority);
+            }
             placeholder = Placeholder::for_untrusted(peer, &parts.headers);
             if placeholder.is_some() {
                 proxy.observations.record_untrusted_proxy(peer);

@@ -31,7 +31,10 @@ use http::{HeaderMap, HeaderName, header};
 
 pub(crate) use self::headers::is_caller_header;
 pub(super) use self::{
-    credential::cookies, header_names::TOOL_HEADERS, headers::compared_values, sharing::Sharing,
+    credential::cookies,
+    header_names::{TOOL_HEADERS, is_common},
+    headers::compared_values,
+    sharing::Sharing,
 };
 use self::{
     credential::{Credential, ScopeValue, scope_values},

@@ -15,6 +15,8 @@ use crate::idempotency::{
 ///
 /// A 302 never counts, because a handler sends it too: it saves `POST /orders` and redirects to the
 /// list `/orders/`.
+///
+/// `transport` is what is known apart from `request`, whose headers are examined only after a 301.
 pub(crate) fn is_router_redirect(
     policy: &Policy,
     request: &RequestHead<'_>,
@@ -39,6 +41,7 @@ pub(crate) fn is_router_redirect(
     // After a request over TLS, this is the unchanged URL, to which a handler may redirect when it
     // has saved a form.
     let moves_to_https = transport == Transport::Plain
+        && Transport::of_request(request.headers, request.authority) == Transport::Plain
         && location.starts_with("https://")
         && redirected.path == requested.path;
 

@@ -1,7 +1,7 @@
 //! Judges whether a request has travelled without TLS. Only then can a redirect to its own URL with
 //! `https` be a refusal, and not the confirmation of a handler.
 
-use http::{HeaderMap, HeaderName, request::Parts, uri::Scheme};
+use http::{HeaderMap, HeaderName};
 
 /// Whether TLS may have been used between the client and the upstream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,17 +15,15 @@ pub enum Transport {
 impl Transport {
     /// Judges a request that has arrived on a plain listener, for the effective `authority`.
     ///
-    /// `head` must have all the headers that the peer has sent. They count even if the peer is not
-    /// trusted, because a forged one can only keep a key from being released.
-    pub fn of_request(head: &Parts, authority: &str) -> Self {
-        let indicates_tls = head.uri.scheme() == Some(&Scheme::HTTPS)
-            || authority.ends_with(":443")
-            || head
-                .headers
+    /// The `headers` count even if the peer is not trusted, because a forged one can only keep a
+    /// key from being released.
+    pub fn of_request(headers: &HeaderMap, authority: &str) -> Self {
+        let indicates_tls = authority.ends_with(":443")
+            || headers
                 .iter()
                 .any(|(name, value)| header_indicates_tls(name, value.as_bytes()));
 
-        if indicates_tls || has_proxy_of_unknown_scheme(&head.headers) {
+        if indicates_tls || has_proxy_of_unknown_scheme(headers) {
             Self::MaybeTls
         } else {
             Self::Plain
@@ -116,23 +114,16 @@ mod tests {
             let request = Request::post("/a").header(name, "off").header(name, value);
             let (head, ()) = request.body(()).unwrap().into_parts();
 
-            let transport = Transport::of_request(&head, "api.test");
+            let transport = Transport::of_request(&head.headers, "api.test");
             assert_eq!(transport, expected, "{name}: {value}");
         }
     }
 
     #[test]
-    fn target_and_port_indicate_tls() {
-        for (target, authority, expected) in [
-            ("/a", "api.test:80", Plain),
-            ("/a", "api.test:443", MaybeTls),
-            ("http://api.test/a", "api.test", Plain),
-            ("https://api.test/a", "api.test", MaybeTls),
-        ] {
-            let (head, ()) = Request::post(target).body(()).unwrap().into_parts();
-
-            let transport = Transport::of_request(&head, authority);
-            assert_eq!(transport, expected, "{target} for {authority}");
+    fn port_indicates_tls() {
+        for (authority, expected) in [("api.test:80", Plain), ("api.test:443", MaybeTls)] {
+            let transport = Transport::of_request(&HeaderMap::new(), authority);
+            assert_eq!(transport, expected, "{authority}");
         }
     }
 }

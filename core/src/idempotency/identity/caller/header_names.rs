@@ -85,15 +85,21 @@ pub(super) enum Kind {
 pub(super) fn classify(name: &HeaderName) -> Option<Kind> {
     match name.as_str() {
         "forwarded" | "x-forwarded-host" => Some(Kind::Host),
-        // Most requests have these headers, for which the slower rules would give the same result.
-        "host" | "user-agent" | "connection" | "accept" | "accept-encoding" | "accept-language"
-        | "content-type" | "content-length" | "idempotency-key" | "cookie" | "traceparent"
-        | "via" | "x-forwarded-for" | "x-forwarded-port" | "x-forwarded-proto" | "x-request-id" => {
-            None
-        }
-        name if TOOL_HEADERS.contains(&name) => None,
+        name if is_common(name) || TOOL_HEADERS.contains(&name) => None,
         name => classify_by_words(name),
     }
+}
+
+/// Returns whether most requests have the header `name`. No rule recognizes any of these names, so
+/// the slower search for words can be skipped.
+#[rustfmt::skip]
+pub(crate) fn is_common(name: &str) -> bool {
+    matches!(
+        name,
+        "host" | "user-agent" | "connection" | "accept" | "accept-encoding" | "accept-language"
+        | "content-type" | "content-length" | "idempotency-key" | "cookie" | "traceparent"
+        | "via" | "x-forwarded-for" | "x-forwarded-port" | "x-forwarded-proto" | "x-request-id"
+    )
 }
 
 fn classify_by_words(name: &str) -> Option<Kind> {

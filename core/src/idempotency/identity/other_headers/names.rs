@@ -10,7 +10,7 @@ use regex::bytes::Regex;
 use super::DOMAIN;
 use crate::idempotency::{
     identity::{
-        caller::{TOOL_HEADERS, is_client_header, is_tool_header},
+        caller::{TOOL_HEADERS, is_client_header, is_common, is_tool_header},
         digest::Digest,
     },
     message::request::is_same_name,
@@ -130,6 +130,10 @@ pub(super) fn asks_for_dry_run(name: &HeaderName) -> bool {
     let text = name.as_str();
 
     // This runs for every header of every request with a key, so most names must cost little.
+    if is_common(text) {
+        return false;
+    }
+
     let has_dry = text.as_bytes().array_windows().any(|word| word == b"dry");
     (has_dry && without_punctuation(text).contains("dryrun"))
         || text.starts_with("precognition")
@@ -139,6 +143,9 @@ pub(super) fn asks_for_dry_run(name: &HeaderName) -> bool {
 /// Returns whether the header names a user, although it is no tenant or credential header.
 pub(super) fn names_user(name: &HeaderName) -> bool {
     let text = name.as_str();
+    if is_common(text) {
+        return false;
+    }
 
     USER_ENDINGS.iter().any(|ending| {
         let Some(start) = text.len().checked_sub(ending.len()) else {
