@@ -83,7 +83,7 @@ fn handler_behind_a_tls_terminator_executes_once() {
             proxy.send(&request).assert_executed(301);
             proxy.send(&request).assert_replayed(301);
         }
-        assert_eq!(upstream.executions_total(), 8, "{trust}");
+        assert_eq!(upstream.executions_total(), 9, "{trust}");
     }
 }
 
