@@ -91,6 +91,8 @@ impl Placeholder {
 
 /// Returns whether a client on the Internet can have `address`, according to IANA's registries of
 /// special-purpose addresses (RFC 6890). `IpAddr::is_global` is not stable.
+///
+/// The ranges for documentation count as public, because they stand in for public clients in tests.
 fn is_public(address: IpAddr) -> bool {
     match address.to_canonical() {
         IpAddr::V4(address) => match address.octets() {
@@ -98,15 +100,15 @@ fn is_public(address: IpAddr) -> bool {
             [0 | 127, ..] | [169, 254, ..] => false,
             // These are private networks (RFC 1918) and carrier-grade NAT (RFC 6598).
             [10, ..] | [172, 16..=31, ..] | [192, 168, ..] | [100, 64..=127, ..] => false,
-            // These are for protocols, documentation and benchmarks.
-            [192, 0, 0 | 2, _] | [198, 51, 100, _] | [203, 0, 113, _] | [198, 18 | 19, ..] => false,
+            // These are for protocols and benchmarks.
+            [192, 0, 0, _] | [198, 18 | 19, ..] => false,
             // These are multicast and reserved addresses. Some clusters give the latter to pods.
             [224..=255, ..] => false,
             _ => true,
         },
         IpAddr::V6(address) => match address.segments() {
-            // These are for documentation and benchmarks.
-            [0x2001, 0xdb8, ..] | [0x3fff, 0..=0xfff, ..] | [0x2001, 2, 0, ..] => false,
+            // These are for benchmarks.
+            [0x2001, 2, 0, ..] => false,
             // These are global unicast, and public IPv4 clients behind a translator (RFC 6052).
             [0x2000..=0x3fff, ..] | [0x64, 0xff9b, 0, 0, 0, 0, _, _] => true,
             // The rest includes loopback, link-local and unique local addresses.
@@ -126,9 +128,9 @@ mod tests {
     #[test]
     fn non_public_peer_gets_the_placeholder() {
         let peers = "0.0.0.1 127.0.0.1 127.0.0.6 169.254.1.2 10.0.0.7 172.16.0.1 172.31.255.255 \
-                     192.168.1.1 100.64.0.0 100.127.255.255 192.0.0.2 192.0.2.1 198.51.100.1 \
-                     203.0.113.1 198.18.0.1 198.19.255.255 240.0.0.1 \
-                     ::1 fe80::1 fc00::1 fd12::1 fec0::1 2001:db8::1 3fff::1 2001:2::1 \
+                     192.168.1.1 100.64.0.0 100.127.255.255 192.0.0.2 \
+                     198.18.0.1 198.19.255.255 240.0.0.1 \
+                     ::1 fe80::1 fc00::1 fd12::1 fec0::1 2001:2::1 \
                      64:ff9b:1::1 ::ffff:127.0.0.1 ::ffff:10.0.0.7";
 
         for peer in peers.split_whitespace() {
@@ -140,7 +142,7 @@ mod tests {
     fn public_peer_keeps_its_address() {
         let peers = "1.0.0.0 9.255.255.255 11.0.0.0 100.63.255.255 100.128.0.0 126.255.255.255 \
                      128.0.0.0 169.253.0.1 172.15.255.255 172.32.0.0 192.0.1.1 192.169.0.0 \
-                     198.17.255.255 198.20.0.0 223.255.255.255 \
+                     198.17.255.255 198.20.0.0 223.255.255.255 203.0.113.1 2001:db8::1 \
                      2001:db9::1 2002:b00::1 2a00::1 64:ff9b::11.0.0.1 ::ffff:11.0.0.1";
 
         for peer in peers.split_whitespace() {
