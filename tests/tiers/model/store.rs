@@ -303,8 +303,9 @@ impl Protocol {
                 world.event = Event::Violated(Invariant::ReleasedOnlyWhenUnsent)
             }
             None => {}
+            // Only a release writes a record that has another token than its holder's.
             Some(after)
-                if matches!(expect, Expect::HeldBy(_))
+                if matches!(expect, Expect::HeldBy(holder) if holder != after.record.token)
                     && after.record.token != old_record.token
                     && world
                         .upstream_state(old_record.token.0[0])
