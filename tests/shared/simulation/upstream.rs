@@ -297,7 +297,8 @@ impl Connection<'_> {
                 .report_unexpected(format!("lookup has no token: {head:?}"));
         };
 
-        let body = format!(r#"{{"id":{caller}}}"#);
+        // The ID 0 would be a guest's, whose token must not change.
+        let body = format!(r#"{{"id":"user-{caller}"}}"#);
         let length = body.len();
         self.write(format!("HTTP/1.1 200 \r\nContent-Length: {length}\r\n\r\n{body}").as_bytes());
         Next::KeepAlive(None)
