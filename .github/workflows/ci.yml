@@ -39,6 +39,10 @@ jobs:
         - /tmp
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+      # The container runs as root, but the runner's user owns the workspace, so Git refuses it. actions/checkout
+      # allows it only for its own commands.
+      - name: Let Git use the workspace
+        run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup component add clippy rustfmt
       - uses: taiki-e/install-action@ba47c86ac325773530516bb756137ac718732518 # v2.86.5
         with:

@@ -25,7 +25,7 @@ jobs:
           - for round in $(seq 20); do echo "round $round"; tests/run --install default || exit; done
     runs-on: ubuntu-24.04
     timeout-minutes: 120
-    # The apps tier uses Debian 12's Redmine, Rails and Laravel packages. See ci.yml for the options.
+    # The apps tier uses Debian 12's Redmine, Rails and Laravel packages. See ci.yml for the options, and for Git.
     container:
       image: rust:1.95-bookworm
       options: --privileged --init --cgroupns=host
@@ -33,6 +33,8 @@ jobs:
         - /tmp
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+      - name: Let Git use the workspace
+        run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
       - uses: Swatinem/rust-cache@6323deb102c322ba6fcbdcafc7e3dddab59af2b6 # v2.9.2
         with:
           key: ${{ strategy.job-index }}

@@ -10,3 +10,4 @@ mod layering;
 #[cfg(not(feature = "failpoints"))]
 mod no_failpoints;
 mod payment_files;
+mod workflows;
