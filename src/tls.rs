@@ -36,6 +36,12 @@ pub(crate) const ALPN_H1: &[u8] = b"http/1.1";
 const INVALID_PEM: &str = "invalid PEM: expected Base64 between `-----BEGIN …-----` and \
      `-----END …-----`, each on its own line";
 
+/// rustls presents only version 3 certificates. Before OpenSSL 3.2, `openssl x509 -req` makes
+/// version 1 unless it adds an extension.
+const OLD_VERSION: &str = "the certificate must be X.509 version 3; have it issued again with an \
+     extension, for example by passing `openssl x509 -req` an `-extfile` that contains \
+     `basicConstraints=CA:FALSE`";
+
 /// An invalid value in [`ClientSettings`] or [`server::ServerSettings`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SettingsError {
@@ -82,6 +88,10 @@ impl Credentials {
     fn parse(cert: &[u8], key: &[u8]) -> Result<Self, SettingsError> {
         let chain =
             certificates(cert).map_err(|reason| SettingsError::new(Setting::Cert, reason))?;
+        if chain.first().is_some_and(certificate::is_before_version_3) {
+            return Err(SettingsError::new(Setting::Cert, OLD_VERSION));
+        }
+
         let key = private_key(key).map_err(|reason| SettingsError::new(Setting::Key, reason))?;
         Ok(Self { chain, key })
     }
@@ -90,6 +100,18 @@ impl Credentials {
     fn validity(&self) -> Option<Validity> {
         certificate::validity(self.chain.first()?)
     }
+}
+
+/// Finds the setting at fault when rustls rejects [`Credentials`].
+fn credentials_error(error: rustls::Error) -> SettingsError {
+    if let rustls::Error::InvalidCertificate(_) = error {
+        return SettingsError::new(Setting::Cert, error);
+    }
+    if let rustls::Error::InconsistentKeys(_) = error {
+        let reason = "the private key does not match the certificate";
+        return SettingsError::new(Setting::Key, reason);
+    }
+    SettingsError::new(Setting::Key, error)
 }
 
 fn roots(ca: &[u8]) -> Result<RootCertStore, SettingsError> {

@@ -12,7 +12,7 @@ use x509_parser::{
     extensions::GeneralName,
     oid_registry::OID_X509_EXT_SUBJECT_ALT_NAME,
     prelude::FromDer,
-    x509::X509Name,
+    x509::{X509Name, X509Version},
 };
 
 /// A certificate's validity period, in Unix seconds.
@@ -66,6 +66,12 @@ pub(super) fn validity(certificate: &CertificateDer<'_>) -> Option<Validity> {
         not_before: validity.not_before.timestamp(),
         not_after: validity.not_after.timestamp(),
     })
+}
+
+/// Returns whether `certificate` is of X.509 version 1 or 2.
+pub(super) fn is_before_version_3(certificate: &CertificateDer<'_>) -> bool {
+    X509Certificate::from_der(certificate)
+        .is_ok_and(|(_, parsed)| matches!(parsed.version(), X509Version::V1 | X509Version::V2))
 }
 
 /// Returns the identity of a client that presents `certificate`.

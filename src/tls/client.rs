@@ -23,8 +23,8 @@ use tokio::{
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use super::{
-    Credentials, Setting, SettingsError, Validity, Verification, provider, roots,
-    verifier::Verifier,
+    Credentials, Setting, SettingsError, Validity, Verification, credentials_error, provider,
+    roots, verifier::Verifier,
 };
 
 /// Minimum time to wait for a TLS 1.3 server to accept or reject the client certificate.
@@ -113,7 +113,7 @@ impl Client {
                 validity = credentials.validity();
                 builder
                     .with_client_auth_cert(credentials.chain, credentials.key)
-                    .map_err(|error| SettingsError::new(Setting::Key, error))?
+                    .map_err(credentials_error)?
             }
             (Some(_), None) => {
                 let reason = "`key` is required when `cert` is set";

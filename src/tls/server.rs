@@ -15,7 +15,7 @@ use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use super::{
     ALPN_H1, ALPN_H2, Credentials, Setting, SettingsError,
     certificate::{self, Validity},
-    provider, roots,
+    credentials_error, provider, roots,
 };
 use crate::file_error;
 
@@ -242,18 +242,6 @@ impl Server {
             is_h2,
             identity,
         })
-    }
-}
-
-/// Converts the error with which rustls rejects the server's certificate or key.
-fn credentials_error(error: rustls::Error) -> SettingsError {
-    if let rustls::Error::InconsistentKeys(_) = error {
-        SettingsError::new(
-            Setting::Key,
-            "the private key does not match the certificate",
-        )
-    } else {
-        SettingsError::new(Setting::Cert, error)
     }
 }
 

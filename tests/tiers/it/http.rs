@@ -15,3 +15,4 @@ mod problem_details;
 mod routing;
 mod streaming;
 mod tls;
+mod tls_credentials;
