@@ -1,8 +1,14 @@
 //! Parses a JSON Web Key Set (RFC 7517) and determines which algorithms each key may be used with.
+//!
+//! Some issuers do not encode their keys as RFC 7518 requires, and do not notice, because common
+//! verifiers accept them. A key is public and its value is unambiguous, so this module does too.
 
-use std::ops::RangeInclusive;
+use std::{iter, ops::RangeInclusive};
 
-use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use base64::{
+    Engine as _, alphabet,
+    engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig},
+};
 use jsonwebtoken::{
     Algorithm::{self, ES256, ES384, EdDSA, PS256, PS384, PS512, RS256, RS384, RS512},
     DecodingKey,
@@ -149,16 +155,19 @@ impl Key {
             return None;
         };
 
+        // An uncompressed point is the byte 4 and two coordinates of fixed length (SEC 1 §2.3.3).
+        let mut point = vec![4];
         for coordinate in [&parameters.x, &parameters.y] {
-            if decode_base64(coordinate)?.len() != coordinate_bytes {
-                return None;
-            }
+            let number = decode_number(coordinate)?;
+            let leading_zeros = coordinate_bytes.checked_sub(number.len())?;
+            point.extend(iter::repeat_n(0, leading_zeros));
+            point.extend(number);
         }
 
         Some(Self {
             kid: None,
             algorithms: vec![algorithm],
-            public_key: DecodingKey::from_ec_components(&parameters.x, &parameters.y).ok()?,
+            public_key: DecodingKey::from_ec_der(&point),
         })
     }
 
@@ -172,18 +181,15 @@ impl Key {
         Some(Self {
             kid: None,
             algorithms: vec![EdDSA],
-            public_key: DecodingKey::from_ed_components(&parameters.x).ok()?,
+            public_key: DecodingKey::from_ed_der(&bytes),
         })
     }
 
     /// Parses an RSA key (RFC 7518 §6.3.1).
     fn rsa(parameters: &RSAKeyParameters) -> Option<Self> {
-        let padded_modulus = decode_base64(&parameters.n)?;
-        let exponent = decode_base64(&parameters.e)?;
+        let modulus = decode_number(&parameters.n)?;
+        let exponent = decode_number(&parameters.e)?;
 
-        // Some issuers include the leading zero byte of the DER encoding.
-        let padding = padded_modulus.iter().take_while(|&&byte| byte == 0).count();
-        let modulus = &padded_modulus[padding..];
         let modulus_bits = modulus.len() * 8;
         if !RSA_MODULUS_BITS.contains(&modulus_bits) {
             return None;
@@ -192,7 +198,7 @@ impl Key {
         Some(Self {
             kid: None,
             algorithms: vec![RS256, RS384, RS512, PS256, PS384, PS512],
-            public_key: DecodingKey::from_rsa_raw_components(modulus, &exponent),
+            public_key: DecodingKey::from_rsa_raw_components(&modulus, &exponent),
         })
     }
 }
@@ -213,8 +219,24 @@ fn is_for_verification(key: &CommonParameters) -> bool {
     true
 }
 
+/// Decodes a big-endian number, and removes its leading zero bytes.
+fn decode_number(text: &str) -> Option<Vec<u8>> {
+    let bytes = decode_base64(text)?;
+    Some(bytes.into_iter().skip_while(|&byte| byte == 0).collect())
+}
+
+/// Decodes Base64 in either alphabet, with or without padding and line breaks.
 fn decode_base64(text: &str) -> Option<Vec<u8>> {
-    URL_SAFE_NO_PAD.decode(text).ok()
+    const LENIENT: GeneralPurpose = GeneralPurpose::new(
+        &alphabet::URL_SAFE,
+        GeneralPurposeConfig::new()
+            .with_decode_padding_mode(DecodePaddingMode::Indifferent)
+            .with_decode_allow_trailing_bits(true),
+    );
+
+    let one_line: String = text.split_ascii_whitespace().collect();
+    let url_safe = one_line.replace('+', "-").replace('/', "_");
+    LENIENT.decode(url_safe).ok()
 }
 
 #[cfg(test)]
@@ -263,9 +285,11 @@ mod tests {
             with("alg", json!("HS256")),
             with("alg", json!(1)),
             with("kid", json!(1)),
-            // A coordinate must have 32 bytes for P-256, and 48 for P-384.
-            json!({"kty": "EC", "crv": "P-256", "x": encode([1; 32]), "y": encode([1; 31])}),
-            json!({"kty": "EC", "crv": "P-384", "x": encode([1; 32]), "y": encode([1; 32])}),
+            // A coordinate has at most 32 bytes for P-256, and 48 for P-384.
+            json!({"kty": "EC", "crv": "P-256", "x": encode([1; 32]), "y": encode([1; 33])}),
+            json!({"kty": "EC", "crv": "P-384", "x": encode([1; 49]), "y": encode([1; 48])}),
+            // Leading zeros do not make a modulus long enough.
+            json!({"kty": "RSA", "n": encode([[0; 128], [255; 128]].concat()), "e": "AQAB"}),
             // The modulus has 1024 bits, or 8200 bits, or the exponent is missing.
             json!({"kty": "RSA", "n": encode([255; 128]), "e": "AQAB"}),
             json!({"kty": "RSA", "n": encode([255; 1025]), "e": "AQAB"}),
