@@ -35,8 +35,7 @@ impl Secret {
         let header = parse_header(token, uses_secret)?;
 
         let key = DecodingKey::from_secret(self.0.as_bytes())?;
-        let decoded = jsonwebtoken::decode::<Claims>(token, &key, &rules.validation(header.alg))?;
-        decoded.claims.into_identity()
+        verify_with_key(token, &key, &rules.validation(header.alg))
     }
 }
 
@@ -96,7 +95,9 @@ pub enum TokenError {
     InvalidSignature,
     /// The token has no `kid`, and its signature matches no key.
     NoMatchingKey,
-    /// `exp` is in the past, missing or not a valid time.
+    /// A claim has a value of the wrong type.
+    Mistyped(RegisteredClaim),
+    /// `exp` is in the past or missing.
     Expired,
     /// `nbf` is in the future.
     NotYetValid,
@@ -104,6 +105,34 @@ pub enum TokenError {
     WrongIssuer,
     /// `aud` contains no configured audience.
     WrongAudience,
+}
+
+/// A claim of RFC 7519 §4.1 whose type is checked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RegisteredClaim {
+    /// The issuer.
+    Iss,
+    /// The subject.
+    Sub,
+    /// The audience.
+    Aud,
+    /// The time at which the token expires.
+    Exp,
+    /// The time before which the token is invalid.
+    Nbf,
+}
+
+impl RegisteredClaim {
+    /// Tells a client which type the claim must have.
+    fn type_error(self) -> &'static str {
+        match self {
+            Self::Iss => "its iss claim is not a string",
+            Self::Sub => "its sub claim is not a string or integer",
+            Self::Aud => "its aud claim is not a string or a list of strings",
+            Self::Exp => "its exp claim is not a valid number of seconds since 1970",
+            Self::Nbf => "its nbf claim is not a valid number of seconds since 1970",
+        }
+    }
 }
 
 impl TokenError {
@@ -117,6 +146,7 @@ impl TokenError {
             | Self::AlgorithmMismatch
             | Self::InvalidSignature
             | Self::NoMatchingKey => "it is not signed by a trusted key",
+            Self::Mistyped(claim) => claim.type_error(),
             Self::Expired => "it has expired or has no exp claim",
             Self::NotYetValid => "it is not valid yet",
             Self::WrongIssuer => "it is from another issuer",
@@ -185,13 +215,33 @@ impl<'de> Visitor<'de> for Claims {
 }
 
 impl Claims {
+    /// Returns a claim whose type alone makes `validation` reject the token.
+    fn find_mistyped(&self, validation: &Validation) -> Option<RegisteredClaim> {
+        self.0.iter().find_map(|(name, value)| {
+            let (claim, is_accepted) = match name.as_str() {
+                "iss" => (RegisteredClaim::Iss, value.is_string()),
+                // Any other `sub` matters only to a route whose `scope` lists it.
+                "sub" => (
+                    RegisteredClaim::Sub,
+                    !value.is_object() && !value.is_array(),
+                ),
+                "aud" if validation.validate_aud => (RegisteredClaim::Aud, is_audience(value)),
+                // jsonwebtoken subtracts a second from `exp`, and reports 0 as a malformed token.
+                "exp" => (RegisteredClaim::Exp, is_time(value) && *value != 0),
+                "nbf" => (RegisteredClaim::Nbf, is_time(value)),
+                _ => return None,
+            };
+            (!is_accepted).then_some(claim)
+        })
+    }
+
     /// Returns the issuer and the claims that can identify a caller.
     fn into_identity(self) -> Result<VerifiedToken, TokenError> {
         let issuer = match self.0.get("iss") {
             None => String::new(),
             Some(Value::String(issuer)) => issuer.clone(),
             // jsonwebtoken accepts an array of issuers too, but a caller must have only one.
-            Some(_) => return Err(TokenError::Malformed),
+            Some(_) => return Err(TokenError::Mistyped(RegisteredClaim::Iss)),
         };
 
         let claims = self
@@ -201,6 +251,19 @@ impl Claims {
             .collect();
         Ok(VerifiedToken { issuer, claims })
     }
+}
+
+fn is_audience(value: &Value) -> bool {
+    match value.as_array() {
+        Some(audiences) => audiences.iter().all(Value::is_string),
+        None => value.is_string(),
+    }
+}
+
+/// Returns whether `value` is a number in the range of `u64`, in which jsonwebtoken keeps times.
+fn is_time(value: &Value) -> bool {
+    let range = 0.0..2_f64.powi(64);
+    value.is_u64() || value.as_f64().is_some_and(|time| range.contains(&time))
 }
 
 /// Returns `value` if it is a non-empty string or an integer. Other values have no canonical form
@@ -246,12 +309,10 @@ pub(crate) fn verify(
 
     let validation = rules.validation(header.alg);
     for key in candidates {
-        let decoded = jsonwebtoken::decode::<Claims>(token, &key.public_key, &validation);
-        match decoded.map_err(TokenError::from) {
-            Ok(decoded) => return decoded.claims.into_identity(),
+        match verify_with_key(token, &key.public_key, &validation) {
             // Another candidate may have signed the token.
             Err(TokenError::InvalidSignature) => {}
-            Err(error) => return Err(error),
+            result => return result,
         }
     }
 
@@ -259,6 +320,28 @@ pub(crate) fn verify(
         Some(_) => Err(TokenError::InvalidSignature),
         None => Err(TokenError::NoMatchingKey),
     }
+}
+
+/// Verifies the signature of `token` with `key`, and then its claims.
+fn verify_with_key(
+    token: &[u8],
+    key: &DecodingKey,
+    validation: &Validation,
+) -> Result<VerifiedToken, TokenError> {
+    let error = match jsonwebtoken::decode::<Claims>(token, key, validation) {
+        Ok(decoded) => return decoded.claims.into_identity(),
+        Err(error) => TokenError::from(error),
+    };
+
+    // jsonwebtoken reports a claim of the wrong type as missing, or as invalid JSON. The token is
+    // already rejected, so its unverified claims only choose the message.
+    if error != TokenError::InvalidSignature
+        && let Ok(claims) = jsonwebtoken::dangerous::insecure_decode_claims::<Claims>(token)
+        && let Some(claim) = claims.find_mistyped(validation)
+    {
+        return Err(TokenError::Mistyped(claim));
+    }
+    Err(error)
 }
 
 fn uses_secret(algorithm: Algorithm) -> bool {
@@ -316,7 +399,11 @@ mod tests {
     use proptest::prelude::*;
     use serde_json::{Value, json};
 
-    use super::{ClaimRules, TokenError, unverified_claims, verify};
+    use super::{
+        ClaimRules,
+        RegisteredClaim::{Aud, Iss},
+        TokenError, unverified_claims, verify,
+    };
     use crate::jwt::key_set::KeySet;
 
     /// An expiry time in the year 2286.
@@ -451,17 +538,29 @@ mod tests {
         for (members, expected) in [
             (r#""iss":"i","aud":"a""#, Ok(())),
             (r#""aud":"a""#, Err(TokenError::WrongIssuer)),
-            (r#""iss":null,"aud":"a""#, Err(TokenError::WrongIssuer)),
+            (r#""iss":null,"aud":"a""#, Err(TokenError::Mistyped(Iss))),
             (r#""iss":"x","aud":"a""#, Err(TokenError::WrongIssuer)),
-            (r#""iss":["i"],"aud":"a""#, Err(TokenError::Malformed)),
+            (r#""iss":["i"],"aud":"a""#, Err(TokenError::Mistyped(Iss))),
             (r#""iss":"i""#, Err(TokenError::WrongAudience)),
             (r#""iss":"i","aud":[]"#, Err(TokenError::WrongAudience)),
-            (r#""iss":"i","aud":1"#, Err(TokenError::WrongAudience)),
+            (r#""iss":"i","aud":1"#, Err(TokenError::Mistyped(Aud))),
             (repeated_claim, Err(TokenError::Malformed)),
         ] {
             let claims = format!(r#"{{"exp":{FUTURE},{members}}}"#);
             assert_eq!(check_signed(HEADER, &claims, &rules), expected, "{members}");
         }
+    }
+
+    #[test]
+    fn claim_that_is_not_checked_is_never_blamed() {
+        assert_eq!(
+            check_now(|_| json!({"exp": FUTURE, "aud": {}, "sub": 1.5})),
+            Ok(())
+        );
+        assert_eq!(
+            check_now(|_| json!({"exp": 1, "aud": {}, "sub": 1.5})),
+            Err(TokenError::Expired)
+        );
     }
 
     #[test]

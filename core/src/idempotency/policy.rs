@@ -318,6 +318,15 @@ impl ScopeRules {
             .filter(|source| matches!(source, ScopeSource::Query(_)))
             .map(ScopeSource::name)
     }
+
+    /// Returns the names of the `jwt:CLAIM` entries.
+    pub fn claim_names(&self) -> Vec<&str> {
+        self.sources
+            .iter()
+            .filter(|source| matches!(source, ScopeSource::Jwt(_)))
+            .map(ScopeSource::name)
+            .collect()
+    }
 }
 
 /// How a body is compared.

@@ -776,9 +776,10 @@ fn rejection_reason(rejection: &Rejection, policy: &Policy) -> String {
                 "the route's `scope` requires a Bearer token, but the request has none"
             }
             TokenRejection::Invalid(reason) => &format!("the token is invalid: {reason}"),
-            TokenRejection::MissingClaim => {
-                "the JWT claim that identifies the caller is missing, or is not a string or integer"
-            }
+            TokenRejection::MissingClaim => &format!(
+                "the token's {} claim is missing, empty, or not a string or integer",
+                policy.scope.claim_names().join(" or ")
+            ),
         },
         Rejection::CancelUnsupported(reason) => &reason.to_string(),
         Rejection::IdentityUnavailable(_) => "cannot load the JWT signing keys",

@@ -382,8 +382,11 @@ fn describe_caller_error(error: &CallerError, scope: &ScopeRules) -> String {
             "--caller has a cookie that is split into chunks, which identifies nobody".to_owned()
         }
         CallerError::Unverified => {
-            "--caller must include a Bearer token with the JWT claim that identifies the caller"
-                .to_owned()
+            let claims = scope.claim_names().join(", ");
+            format!(
+                "--caller must include a Bearer token with each JWT claim that identifies the \
+                 caller ({claims}), as a string or integer"
+            )
         }
         CallerError::AmbiguousCredential | CallerError::RepeatedCookie => {
             "--caller contains the same credential twice".to_owned()

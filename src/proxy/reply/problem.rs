@@ -195,7 +195,7 @@ impl Problem {
                 Self::new(ProblemType::CallerUnknown, detail)
             }
             Rejection::SplitCookie => Self::new(ProblemType::CallerUnknown, detail::SPLIT_COOKIE),
-            Rejection::CallerUnverified(reason) => Self::unauthenticated(*reason),
+            Rejection::CallerUnverified(reason) => Self::unauthenticated(*reason, policy),
             Rejection::IdentityUnavailable(_) => {
                 let detail = detail::identity_unavailable(policy);
                 Self::unavailable(ProblemType::IdentityUnavailable, detail)
@@ -320,12 +320,14 @@ impl Problem {
 
     /// Returns a 401 for a missing or invalid Bearer token on a route with a `jwt:` scope (RFC 6750
     /// §3).
-    fn unauthenticated(reason: TokenRejection) -> Self {
-        let description = detail::invalid_token(reason);
+    fn unauthenticated(reason: TokenRejection, policy: &Policy) -> Self {
+        let description = detail::invalid_token_with_claims(reason, policy);
 
         // A request without a token gets no error code (RFC 6750 §3.1).
         let mut challenge = CHALLENGE.to_owned();
         if reason != TokenRejection::Missing {
+            // This text is fixed, because a claim's name may not be valid in the header.
+            let description = detail::invalid_token(reason);
             challenge += &format!(", error=\"invalid_token\", error_description=\"{description}\"");
         }
 

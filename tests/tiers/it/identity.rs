@@ -13,6 +13,7 @@ mod forged_subject;
 mod forward_auth;
 mod jwks;
 mod jwt;
+mod jwt_claim_types;
 mod jwt_key_encodings;
 mod jwt_secret;
 mod query_scope;

@@ -294,6 +294,17 @@ pub(super) fn invalid_token(reason: TokenRejection) -> &'static str {
     }
 }
 
+/// Like [`invalid_token`], but names the claims that `scope` requires.
+pub(super) fn invalid_token_with_claims(reason: TokenRejection, policy: &Policy) -> String {
+    match reason {
+        TokenRejection::Missing | TokenRejection::Invalid(_) => invalid_token(reason).to_owned(),
+        TokenRejection::MissingClaim => format!(
+            "its {} claim is missing, empty, or not a string or integer",
+            policy.scope.claim_names().join(" or ")
+        ),
+    }
+}
+
 pub(super) fn invalid_request(reason: InvalidRequest) -> &'static str {
     match reason {
         InvalidRequest::HopByHopAbuse => {
