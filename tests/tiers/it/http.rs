@@ -3,7 +3,7 @@
 mod access_log;
 mod client_address;
 mod cors;
-mod cors_without_settings;
+mod cors_any_origin;
 mod error_page;
 mod framing;
 mod headers;
