@@ -306,11 +306,12 @@ pub(super) struct Jwt {
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct Cors {
     /// Origins whose scripts may send the key header, and read oncegate's errors and replays. Each
-    /// entry is an exact origin, such as `https://shop.example`. The upstream still sets the CORS
-    /// headers of its own responses.
+    /// entry is an exact origin, such as `https://shop.example`. `["*"]` only lets every origin
+    /// read the errors for its requests with a key. The upstream still sets the CORS headers of its
+    /// own responses.
     pub(super) allow_origins: List<Origin>,
     /// Whether the allowed origins may also read the responses to requests with cookies
-    /// (`credentials: "include"`).
+    /// (`credentials: "include"`). It cannot be combined with `["*"]`.
     #[schemars(extend("default" = false))]
     pub(super) allow_credentials: Located<bool>,
 }

@@ -165,7 +165,7 @@ fn settings() -> Settings {
         problem_base: String::new(),
         error_page: None,
         cors: cors::Settings {
-            allow_origins: Vec::new(),
+            allow_origins: cors::AllowedOrigins::None,
             allow_credentials: false,
             key_headers: Vec::new(),
         },

@@ -4,15 +4,23 @@ use http::Uri;
 
 use crate::config::value::{FromText, ParseError};
 
-/// An origin as browsers serialize it: in lower case and without a default port (RFC 6454 §6.2).
 #[derive(Clone, PartialEq)]
-pub(in crate::config) struct Origin(pub(in crate::config) String);
+pub(in crate::config) enum Origin {
+    /// The entry `*`.
+    Any,
+    /// An origin as browsers serialize it: in lower case and without a default port
+    /// (RFC 6454 §6.2).
+    Exact(String),
+}
 
 impl FromText for Origin {
     const EXPECTED: &'static str = "an origin like \"https://shop.example\"";
     const ERRORS_OMIT_INPUT: bool = true;
 
     fn parse(text: &str) -> Result<Self, ParseError> {
+        if text == "*" {
+            return Ok(Self::Any);
+        }
         if text.contains('*') {
             let hint = "list each origin, such as `https://shop.example`";
             return Err(ParseError::new("an origin cannot contain a wildcard").hint(hint));
@@ -23,7 +31,7 @@ impl FromText for Origin {
                         or trailing slash";
             return Err(ParseError::new("invalid origin").hint(hint));
         };
-        Ok(Self(origin))
+        Ok(Self::Exact(origin))
     }
 }
 

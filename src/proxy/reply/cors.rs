@@ -13,7 +13,12 @@
 //! - It adds CORS headers to its own errors, to replays, and to the upstream's denials of
 //!   authorization requests.
 //!
-//! Without `[cors]`, it only lets [every origin](allow_any_origin) read some of its own errors.
+//! With `allow_origins = ["*"]`, it does none of these, and only lets
+//! [every origin](allow_any_origin) read some of its own errors.
+//!
+//! Without `[cors]`, it allows no origin. Clients such as Workbox retry only after a network error,
+//! so they would drop a request whose error they can read. Browsers also refuse a response to which
+//! a proxy in front has added a second `Access-Control-Allow-Origin`.
 
 use bytes::Bytes;
 use http::{
@@ -41,12 +46,23 @@ use crate::{
 /// The headers of a problem that a script can read only if they are listed.
 const EXPOSED_HEADERS: &str = "Retry-After, WWW-Authenticate";
 
+/// The value of `cors.allow_origins`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum AllowedOrigins {
+    /// The list is empty.
+    #[default]
+    None,
+    /// The list is `["*"]`.
+    Any,
+    /// At least one origin, as browsers serialize it, such as `https://shop.example`.
+    Listed(Vec<String>),
+}
+
 /// The `[cors]` section.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
-    /// Origins as browsers serialize them, such as `https://shop.example`. Empty disables CORS
-    /// handling.
-    pub allow_origins: Vec<String>,
+    /// The origins whose scripts may read the proxy's own responses.
+    pub allow_origins: AllowedOrigins,
     /// Whether scripts may read responses to requests that were sent with cookies.
     pub allow_credentials: bool,
     /// The headers that carry an idempotency key on any route, and `Idempotency-Cancel`.
@@ -58,14 +74,6 @@ impl Settings {
         self.key_headers
             .iter()
             .any(|key_header| name.eq_ignore_ascii_case(key_header.as_str()))
-    }
-
-    fn allowed_origin<'a>(&self, headers: &'a HeaderMap) -> Option<&'a HeaderValue> {
-        let origin = single_header(headers, ORIGIN).ok().flatten()?;
-
-        let mut allowed_origins = self.allow_origins.iter();
-        let is_allowed = allowed_origins.any(|allowed| origin == allowed);
-        is_allowed.then_some(origin)
     }
 }
 
@@ -140,13 +148,18 @@ pub(crate) struct CorsRequest {
 
 impl CorsRequest {
     /// Reads `request`, and rewrites it if it is a preflight. Returns `None` if no origin is
-    /// configured.
+    /// listed by name.
     pub(crate) fn prepare<B>(settings: &Settings, request: &mut Request<B>) -> Option<Box<Self>> {
-        if settings.allow_origins.is_empty() {
-            return None;
-        }
+        let listed = match &settings.allow_origins {
+            AllowedOrigins::None | AllowedOrigins::Any => return None,
+            AllowedOrigins::Listed(listed) => listed,
+        };
 
-        let origin = settings.allowed_origin(request.headers()).cloned();
+        let origin = single_header(request.headers(), ORIGIN)
+            .ok()
+            .flatten()
+            .filter(|origin| listed.iter().any(|allowed| *origin == allowed))
+            .cloned();
         let is_allowed_preflight =
             origin.is_some() && is_preflight(request.method(), request.headers());
         let key_preflight = if is_allowed_preflight {
@@ -232,17 +245,18 @@ impl CorsRequest {
     }
 }
 
-/// Lets a script on any origin read `response` if it is the proxy's own error, and `[cors]` names
-/// no origins. The script would otherwise see a network error, which many clients do not retry.
+/// Lets a script on any origin read `response` if it is the proxy's own error, and
+/// `allow_origins` is `["*"]`. Some clients, such as Parse's SDK, retry a 502 but no network error.
 ///
-/// Call this only if a retry is protected. Browsers do not apply `*` to a request with cookies.
+/// Call this only if a retry is protected. Browsers refuse `*` for `credentials: "include"`.
 pub(crate) fn allow_any_origin(
     settings: &Settings,
     request: &HeaderMap,
     response: &mut Response<Body>,
 ) {
     let is_own_error = response.extensions().get::<IsProblem>().is_some();
-    if !is_own_error || !settings.allow_origins.is_empty() || !request.contains_key(ORIGIN) {
+    let allows_any = settings.allow_origins == AllowedOrigins::Any;
+    if !is_own_error || !allows_any || !request.contains_key(ORIGIN) {
         return;
     }
 

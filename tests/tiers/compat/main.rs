@@ -14,6 +14,7 @@ mod clients;
 mod console;
 mod console_verdicts;
 mod cors;
+mod cors_retries;
 mod credentials;
 mod express;
 mod fastapi;

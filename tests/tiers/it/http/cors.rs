@@ -305,9 +305,14 @@ fn a_keyed_preflight_is_approved_without_caching_while_the_upstream_is_down() {
 }
 
 #[test]
-fn only_exact_origins_can_be_configured() {
+fn only_exact_origins_or_a_single_wildcard_can_be_configured() {
     for (line, message) in [
-        ("allow_origins = ['*']", "wildcard"),
+        ("allow_origins = ['*', 'https://shop.test']", "only entry"),
+        ("allow_origins = ['https://shop.test', '*']", "only entry"),
+        (
+            "allow_origins = ['*']\nallow_credentials = true",
+            "cannot be combined",
+        ),
         ("allow_origins = ['https://*.shop.test']", "wildcard"),
         ("allow_origins = ['null']", "invalid origin"),
         ("allow_origins = ['https://shop.test/']", "invalid origin"),

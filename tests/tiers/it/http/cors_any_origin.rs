@@ -1,14 +1,18 @@
-//! Without `[cors]`, a script on any origin can read the proxy's own errors, but only if its retry
-//! is protected.
+//! With `allow_origins = ["*"]`, a script on any origin can read the proxy's own errors, but only
+//! if its retry is protected. Without `[cors]`, no script can.
 
 use crate::support::{
     client::{Req, Response},
     probe::{by_method, lose_response},
-    proxy::Proxy,
+    proxy::{Proxy, ProxyBuilder},
     upstream::{Script, Upstream, refused_port},
 };
 
 const ALLOW_ORIGIN: &str = "access-control-allow-origin";
+
+fn allowing_any_origin(upstream: &Upstream) -> ProxyBuilder {
+    Proxy::builder(upstream).set("cors", "allow_origins = ['*']")
+}
 
 fn from_script(request: Req) -> Req {
     request.header("Origin", "https://shop.test")
@@ -26,9 +30,27 @@ fn assert_readable(response: &Response) {
 }
 
 #[test]
+fn no_problem_is_readable_without_the_cors_section() {
+    let upstream = Upstream::start(Script::on_request(lose_response));
+    let proxy = Proxy::builder(&upstream).start();
+
+    for (request, status) in [
+        (Req::pay("k1"), 502),
+        (Req::pay("k1"), 409),
+        (Req::pay("k1").body("{}"), 422),
+        (Req::pay("k1").without("authorization"), 400),
+    ] {
+        let response = proxy.send(&from_script(request));
+        assert_eq!(response.status, status);
+        assert!(!response.has_header(ALLOW_ORIGIN), "{response:?}");
+    }
+    assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
 fn problem_of_a_request_with_a_key_is_readable() {
     let upstream = Upstream::start(Script::on_request(lose_response));
-    let proxy = Proxy::builder(&upstream)
+    let proxy = allowing_any_origin(&upstream)
         .defaults("key.sources = ['header:Idempotency-Key', 'json:/key']")
         .start();
     let in_body = |key: &str| {
@@ -57,7 +79,7 @@ fn problem_of_a_request_with_a_key_is_readable() {
 #[test]
 fn problem_is_not_readable_if_a_retry_would_be_unprotected() {
     let upstream = Upstream::start(Script::on_request(lose_response));
-    let proxy = Proxy::builder(&upstream)
+    let proxy = allowing_any_origin(&upstream)
         .route("name = 'off'\npath = '/off'\nmode = 'off'")
         .route("name = 'shadow'\npath = '/shadow'\nmode = 'shadow'")
         .route("name = 'hash'\npath = '/hash'\nmethods = ['POST']\nkey.sources = ['request-hash']")
@@ -82,7 +104,7 @@ fn problem_is_not_readable_if_a_retry_would_be_unprotected() {
 #[test]
 fn problem_of_a_request_that_bypassed_the_store_is_not_readable() {
     let upstream = Upstream::start(Script::on_request(lose_response));
-    let proxy = Proxy::builder(&upstream)
+    let proxy = allowing_any_origin(&upstream)
         .store(&format!("redis://127.0.0.1:{}", refused_port()))
         .defaults("store_down = 'bypass'")
         .skip_ready_wait()
@@ -97,12 +119,35 @@ fn problem_of_a_request_that_bypassed_the_store_is_not_readable() {
 #[test]
 fn responses_of_the_api_and_their_replays_stay_as_they_are() {
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).start();
+    let proxy = allowing_any_origin(&upstream).start();
 
     for status in ["executed", "replayed"] {
         let response = proxy.send(&from_script(Req::pay("k1")));
         assert!(!response.assert_marked(201, status).has_header(ALLOW_ORIGIN));
     }
+}
+
+#[test]
+fn preflight_is_left_to_the_api() {
+    const ASKED: &str = "authorization,idempotency-key";
+
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        exchange.respond(204, &[(ALLOW_ORIGIN, "*")], b"");
+    }));
+    let proxy = allowing_any_origin(&upstream).start();
+    let preflight = from_script(Req::new("OPTIONS", "/pay"))
+        .header("Access-Control-Request-Method", "POST")
+        .header("Access-Control-Request-Headers", ASKED);
+
+    let approval = proxy.send(&preflight);
+    assert!(!approval.has_header("access-control-allow-headers"));
+    let forwarded = upstream.last_request();
+    assert_eq!(forwarded.headers("access-control-request-headers"), [ASKED]);
+
+    upstream.stop();
+    let refusal = proxy.send(&preflight);
+    assert_eq!(refusal.status, 502);
+    assert!(!refusal.has_header(ALLOW_ORIGIN), "{refusal:?}");
 }
 
 #[test]
@@ -114,7 +159,7 @@ fn element_that_a_probe_has_found_keeps_the_permission_of_the_api() {
             br#"[{"key":"k1"}]"#,
         );
     }));
-    let proxy = Proxy::builder(&upstream)
+    let proxy = allowing_any_origin(&upstream)
         .defaults("unknown = 'probe'")
         .defaults("probe = { path = '/payments', results = 'json:', match = { '/key' = '{key}' } }")
         .start();
