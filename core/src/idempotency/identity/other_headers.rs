@@ -246,7 +246,7 @@ impl<'a> HeaderSelection<'a> {
 
         match group {
             Group::DryRun => names::asks_for_dry_run(name) && !is_of_caller(),
-            Group::AllButIgnored => !names::is_ignored(name) && !is_of_caller(),
+            Group::AllButIgnored => !names::is_ignored(name, self.headers) && !is_of_caller(),
             Group::User => names::names_user(name) && !is_of_caller(),
             Group::Session => name == header::COOKIE,
             Group::GuestCredentials => {

@@ -4,7 +4,7 @@
 
 use std::sync::LazyLock;
 
-use http::HeaderName;
+use http::{HeaderMap, HeaderName, header};
 use regex::bytes::Regex;
 
 use super::DOMAIN;
@@ -13,7 +13,7 @@ use crate::idempotency::{
         caller::{TOOL_HEADERS, is_client_header, is_common, is_tool_header},
         digest::Digest,
     },
-    message::request::is_same_name,
+    message::request::{is_same_name, trim_ows},
 };
 
 #[rustfmt::skip]
@@ -22,6 +22,8 @@ const IGNORED_NAMES: &[&str] = &[
     "accept", "accept-charset", "accept-encoding", "cache-control", "cookie", "device-memory",
     "dnt", "downlink", "dpr", "early-data", "ect", "pragma", "priority", "rtt", "save-data",
     "upgrade-insecure-requests", "viewport-width",
+    // A browser adds these by itself, because it has cached an earlier response.
+    "available-dictionary", "dictionary-id", "if-modified-since", "if-none-match", "if-range",
     // These describe the transport.
     "alt-used", "cdn-loop", "connection", "expect", "forwarded", "host", "http2-settings",
     "keep-alive", "max-forwards", "proxy-connection", "te", "trailer", "transfer-encoding",
@@ -82,7 +84,13 @@ static SESSION_COOKIE: LazyLock<Regex> = LazyLock::new(|| {
 
 /// Returns whether the header describes the client, a hop or one attempt, so that a retry without a
 /// key may change it.
-pub(super) fn is_ignored(name: &HeaderName) -> bool {
+pub(super) fn is_ignored(name: &HeaderName, headers: &HeaderMap) -> bool {
+    // `If-None-Match: *` forbids overwriting (RFC 9110 §13.1.2), and never comes from a cache.
+    if name == header::IF_NONE_MATCH {
+        let mut lines = headers.get_all(name).iter();
+        return lines.all(|line| trim_ows(line.as_bytes()) != b"*");
+    }
+
     let text = name.as_str();
     let is_listed = IGNORED_NAMES
         .iter()

@@ -42,6 +42,37 @@ fn orders_with_an_unlisted_key_header_both_execute() {
 }
 
 #[test]
+fn headers_from_a_browsers_cache_make_no_other_operation() {
+    let upstream = Upstream::payments();
+    let proxy = keyless(&upstream).start();
+    proxy
+        .send(&Req::post("/pay").auth("a"))
+        .assert_executed(201);
+
+    for (name, value) in [
+        ("If-None-Match", r#""v1""#),
+        ("If-None-Match", r#"W/"v1", "*""#),
+        ("If-Modified-Since", "Sun, 06 Nov 1994 08:49:37 GMT"),
+        ("If-Range", r#""v1""#),
+        ("Available-Dictionary", ":aGFzaA==:"),
+        ("Dictionary-ID", r#""v1""#),
+    ] {
+        proxy.send(&order(name, value)).assert_replayed(201);
+    }
+    assert_eq!(upstream.executions_total(), 1);
+
+    for (name, value) in [
+        ("If-None-Match", "*"),
+        ("If-Match", r#""v1""#),
+        ("If-Match", r#""v2""#),
+    ] {
+        proxy.send(&order(name, value)).assert_executed(201);
+        proxy.send(&order(name, value)).assert_replayed(201);
+    }
+    assert_eq!(upstream.executions_total(), 4);
+}
+
+#[test]
 fn other_operation_is_rejected_while_the_first_runs() {
     let (upstream, latch) = Upstream::with_latch();
     let proxy = keyless(&upstream).start();
