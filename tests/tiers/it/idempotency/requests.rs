@@ -3,6 +3,7 @@
 mod encoded_slash;
 mod fingerprint;
 mod hash_without_caller;
+mod header_matrix;
 mod https_redirect;
 mod key_reuse;
 mod key_sources;

@@ -1,0 +1,339 @@
+//! Pins the answer to a retry that changes one header, for each kind of scope, key and header. The
+//! answers are in `tests/fixtures/header-matrix.md`.
+
+use std::{env, fs};
+
+use serde_json::json;
+
+use crate::support::{
+    client::{Client, Req, Response},
+    jwt::{claims_with, hmac_token},
+    proxy::Proxy,
+    repo::{read_repo_file, repo_root},
+    tls::{TestCa, TlsClient, tls_proxy},
+    upstream::{Script, Upstream},
+};
+
+const MATRIX: &str = "tests/fixtures/header-matrix.md";
+
+const JWT_SECRET: &str = "a-secret-of-sufficient-length-for-hs256";
+
+/// As the value of a header, this stands for a new JWT with the claims of the column.
+const JWT: &str = "(new JWT)";
+/// As the value of a header, this omits the header.
+const ABSENT: &str = "(absent)";
+
+const INTRODUCTION: &str = "\
+# What a retry gets if it changes one header
+
+Each row has a header, with its value in the first request and in the second. All else is equal. Each column is a
+route with one kind of `scope`, and `tests/tiers/it/idempotency/requests/header_matrix.rs` defines them. To update this
+file, run `ONCEGATE_BLESS=1 cargo test --test it header_matrix`.
+
+| Cell | The second request |
+|---|---|
+| `.` | Gets the replay |
+| `run` | Executes |
+| `409` | Gets 409 `caller-changed` |
+| `422` | Gets 422 `key-reused` |
+| Empty | Has no valid credential, so there is nothing to compare |
+";
+
+/// A header, and its values in the two requests.
+const CHANGES: &[[&str; 3]] = &[
+    // Credentials
+    ["Authorization", JWT, JWT],
+    ["Authorization", "Bearer a", "Bearer b"],
+    ["Authorization", "Bearer sk_test_a", "Bearer sk_test_b"],
+    ["Authorization", "Bearer sk_test_a", "Bearer sk_live_a"],
+    ["X-Auth-Token", "a", "b"],
+    ["X-Auth-Token", JWT, JWT],
+    ["X-Auth-Token", "SANDBOX-a", "a"],
+    ["X-Auth-Email", "a", "b"],
+    ["X-Object-Key", "a.png", "b.png"],
+    ["X-Hub-Signature-256", "a", "b"],
+    ["X-Forwarded-Access-Token", "a", "b"],
+    // Tenants and addresses
+    ["X-Tenant-Id", "1", "2"],
+    ["X-Forwarded-Host", "a.test", "b.test"],
+    ["Forwarded", "host=a.test", "host=b.test"],
+    ["Forwarded", "for=192.0.2.1", "for=192.0.2.2"],
+    ["Origin", "https://a.test", "https://b.test"],
+    ["X-Forwarded-Prefix", "/shop-a", "/shop-b"],
+    ["X-Envoy-Original-Path", "/a/pay", "/b/pay"],
+    // Users
+    ["X-Member-Id", "1", "2"],
+    ["X-Member-Id", ABSENT, "1"],
+    ["X-Forwarded-Email", "a", "b"],
+    ["X-Device-Id", "1", "2"],
+    ["X-Client-Cert", "a", "b"],
+    ["Ssl-Client-Subject-Dn", "a", "b"],
+    ["CloudFront-Viewer-Cert-Pem", "a", "b"],
+    // Cookies
+    ["Cookie", "sessionid=a", "sessionid=b"],
+    ["Cookie", ABSENT, "sessionid=a"],
+    ["Cookie", "x.session_token=a", "x.session_token=b"],
+    ["Cookie", "x_session=eyJpdiI6a", "x_session=eyJpdiI6b"],
+    ["Cookie", "sbjs_session=1", "sbjs_session=2"],
+    // Operations
+    ["SOAPAction", "a", "b"],
+    ["X-Dry-Run", "true", ABSENT],
+    ["X-Validate-Only", "true", ABSENT],
+    ["X-Validate-Only", "false", ABSENT],
+    ["Prefer", "tx=rollback", ABSENT],
+    ["Prefer", "wait=1", "wait=2"],
+    ["Upload-Length", "1", "2"],
+    ["If-Match", "\"1\"", "\"2\""],
+    ["If-None-Match", ABSENT, "*"],
+    ["PayPal-Request-Id", "1", "2"],
+    ["Priority", "high", "low"],
+    ["CDN-Host", "a.test", "b.test"],
+    // Clients, hops and attempts
+    ["If-None-Match", ABSENT, "\"1\""],
+    ["Priority", "u=1, i", "u=0"],
+    ["User-Agent", "a", "b"],
+    ["X-Request-Id", "1", "2"],
+    ["X-CSRF-Token", "a", "b"],
+    ["Postman-Token", "a", "b"],
+    ["CDN-PullZoneId", "1", "2"],
+    ["X-Request-UUID", "1", "2"],
+    // Every route lists these in a setting.
+    ["X-Fingerprinted", "1", "2"],
+    ["X-Included", "1", "2"],
+    ["X-Excluded-Token", "a", "b"],
+];
+
+/// A kind of `scope`, and the credentials of its requests.
+#[derive(Clone, Copy)]
+struct Column {
+    name: &'static str,
+    settings: &'static str,
+    headers: &'static [(&'static str, &'static str)],
+    /// The `sub` and `tenant_id` of its JWTs.
+    claims: [&'static str; 2],
+}
+
+const USER: Column = Column {
+    name: "",
+    settings: "",
+    headers: &[],
+    claims: ["7", "5"],
+};
+const BY_JWT: Column = Column {
+    settings: "scope = ['jwt:sub', 'jwt:tenant_id']",
+    headers: &[("Authorization", JWT)],
+    ..USER
+};
+const BY_TRUSTED_HEADER: Column = Column {
+    settings: "scope = ['trusted-header:X-Sub', 'trusted-header:X-Org']",
+    ..USER
+};
+
+#[rustfmt::skip]
+const COLUMNS: &[Column] = &[
+    Column { name: "API key", headers: &[("X-API-Key", "app")], ..USER },
+    Column { name: "user's JWT", headers: &[("Authorization", JWT)], ..USER },
+    Column { name: "query:", settings: "scope = ['query:app']", ..USER },
+    Column { name: "json:", settings: "scope = ['json:/app']\nkey.uniqueness = 'global'", ..USER },
+    Column { name: "[]", settings: "scope = []", ..USER },
+    Column {
+        name: "cookie:",
+        settings: "scope = ['cookie:cart']",
+        headers: &[("Cookie", "cart=1")],
+        ..USER
+    },
+    Column { name: "client-cert", settings: "scope = ['client-cert']", ..USER },
+    Column { name: "trusted user", headers: &[("X-Sub", "7")], ..BY_TRUSTED_HEADER },
+    Column { name: "trusted guest", headers: &[("X-Sub", "0")], ..BY_TRUSTED_HEADER },
+    Column {
+        name: "trusted guest, org",
+        headers: &[("X-Sub", "0"), ("X-Org", "5")],
+        ..BY_TRUSTED_HEADER
+    },
+    Column { name: "jwt: user, tenant 0", claims: ["7", "000000"], ..BY_JWT },
+    Column { name: "jwt: guest, tenant", claims: ["guest", "5"], ..BY_JWT },
+    Column {
+        name: "/me user",
+        settings: "scope = ['forward-auth']\n\
+                   forward_auth = { request = 'GET /me?7', identity = 'json:/id' }",
+        headers: &[("Authorization", "Bearer app")],
+        ..USER
+    },
+    Column {
+        name: "/me guest",
+        settings: "scope = ['forward-auth']\n\
+                   forward_auth = { request = 'GET /me?0', identity = 'json:/id' }",
+        headers: &[("Authorization", "Bearer app")],
+        ..USER
+    },
+    Column { name: "webhook", settings: "scope = []\noutcome = 'webhook'", ..USER },
+];
+
+#[derive(Clone, Copy)]
+enum Key {
+    Random,
+    Guessable,
+    Absent,
+}
+
+impl Key {
+    fn title(self) -> &'static str {
+        match self {
+            Self::Random => "With a random key",
+            Self::Guessable => "With a guessable key",
+            Self::Absent => "Without a key",
+        }
+    }
+
+    fn add_to(self, request: Req, number: usize) -> Req {
+        match self {
+            Self::Random => request.key(&format!("8e03978e-40d5-43e8-bc93-{number:012}")),
+            Self::Guessable => request.key(&format!("order-{number}")),
+            Self::Absent => request,
+        }
+    }
+}
+
+impl Column {
+    fn new_jwt(&self) -> String {
+        let [subject, tenant] = self.claims;
+        let claims = claims_with(subject, "tenant_id", json!(tenant));
+        hmac_token(&json!({"alg": "HS256"}), &claims, JWT_SECRET.as_bytes())
+    }
+
+    fn add_header(&self, request: Req, name: &str, value: &str) -> Req {
+        match (name, value) {
+            (_, ABSENT) => request,
+            ("Authorization", JWT) => request.auth(&self.new_jwt()),
+            (_, JWT) => request.header(name, &self.new_jwt()),
+            ("Authorization", _) => request.without(name).header(name, value),
+            _ => request.header(name, value),
+        }
+    }
+}
+
+/// Sends the requests of the matrix, and counts those that execute.
+struct Sender {
+    client: Client,
+    cells: usize,
+    executions: usize,
+}
+
+impl Sender {
+    fn cell(&mut self, key: Key, route: usize, [name, first, second]: [&str; 3]) -> &'static str {
+        self.cells += 1;
+
+        let column = &COLUMNS[route];
+        let body = json!({"app": "shop", "order": self.cells}).to_string();
+        let mut request = key.add_to(Req::post(&format!("/{route}?app=shop")), self.cells);
+        for (name, value) in column.headers {
+            request = column.add_header(request, name, value);
+        }
+        let request = request.body(body);
+
+        let first = self.send(&column.add_header(request.clone(), name, first));
+        if first.status == 401 {
+            return "";
+        }
+        first.assert_executed(201);
+
+        let second = self.send(&column.add_header(request, name, second));
+        match (second.idempotency_status(), &*second.problem_type()) {
+            ("replayed", "") => ".",
+            ("executed", "") => "run",
+            ("mismatch", "caller-changed") => "409",
+            ("mismatch", "key-reused") => "422",
+            other => panic!("{name} with {}: {other:?}", column.name),
+        }
+    }
+
+    fn send(&mut self, request: &Req) -> Response {
+        let response = self.client.expect_usable(request);
+        self.executions += usize::from(response.idempotency_status() == "executed");
+        response
+    }
+
+    fn table(&mut self, key: Key) -> String {
+        let mut titles = vec!["Header", "First", "Second"];
+        titles.extend(COLUMNS.iter().map(|column| column.name));
+
+        let mut rows = vec![titles];
+        for &change in CHANGES {
+            let cells = (0..COLUMNS.len()).map(|route| self.cell(key, route, change));
+            rows.push(change.into_iter().chain(cells).collect());
+        }
+        format!("\n## {}\n\n{}", key.title(), markdown(&rows))
+    }
+}
+
+fn markdown(rows: &[Vec<&str>]) -> String {
+    let widths: Vec<_> = (0..rows[0].len())
+        .map(|index| rows.iter().map(|row| row[index].len()).fold(3, usize::max))
+        .collect();
+
+    let mut lines = Vec::new();
+    for row in rows {
+        let cells = row.iter().zip(&widths);
+        lines.push(Vec::from_iter(
+            cells.map(|(text, width)| format!("{text:width$}")),
+        ));
+    }
+    lines.insert(1, widths.iter().map(|&width| "-".repeat(width)).collect());
+
+    let lines = lines.iter().map(|cells| cells.join(" | "));
+    lines.map(|line| format!("| {line} |\n")).collect()
+}
+
+fn start_proxy(ca: &TestCa, upstream: &Upstream) -> Proxy {
+    let mut config = tls_proxy(
+        ca,
+        upstream,
+        ", client_ca = 'ca.crt', client_auth = 'required'",
+    )
+    .set("server", "trusted_proxies = ['127.0.0.1/32']")
+    .set("jwt", &format!("secret = '{JWT_SECRET}'"))
+    .defaults("fingerprint.headers = ['X-Fingerprinted']")
+    .defaults("caller_headers = { include = ['X-Included'], exclude = ['X-Excluded-Token'] }")
+    .buffer_responses();
+
+    for (route, Column { settings, .. }) in COLUMNS.iter().enumerate() {
+        config = config.route(&format!(
+            "name = 'route-{route}'\npath = '/{route}'\nmethods = ['POST']\n\
+             key.sources = ['header:Idempotency-Key', 'request-hash']\nkey.window = '1h'\n\
+             {settings}"
+        ));
+    }
+    config.start()
+}
+
+#[test]
+fn answers_are_those_in_the_matrix() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        match exchange.request.target.strip_prefix("/me?") {
+            Some(id) => exchange.respond(200, &[], json!({ "id": id }).to_string().as_bytes()),
+            None => exchange.pay(),
+        }
+    }));
+    let ca = TestCa::new();
+    ca.issue("client", "client.test");
+    let proxy = start_proxy(&ca, &upstream);
+
+    let mut sender = Sender {
+        client: TlsClient::with_client_cert(&ca, &ca, "client").connect(proxy.address()),
+        cells: 0,
+        executions: 0,
+    };
+    let tables = [Key::Random, Key::Guessable, Key::Absent].map(|key| sender.table(key));
+    assert_eq!(upstream.executions_total(), sender.executions);
+
+    let actual = INTRODUCTION.to_owned() + &tables.concat();
+    if env::var_os("ONCEGATE_BLESS").is_some() {
+        fs::write(repo_root().join(MATRIX), &actual).unwrap();
+    }
+
+    let expected = read_repo_file(MATRIX);
+    for (number, (actual, expected)) in (1..).zip(actual.lines().zip(expected.lines())) {
+        assert_eq!(actual, expected, "{MATRIX}:{number}");
+    }
+    assert_eq!(actual.len(), expected.len(), "{MATRIX}");
+}
