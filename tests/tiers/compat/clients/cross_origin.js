@@ -63,7 +63,8 @@ function replayQueue() {
 async function payWithAxios({ url, key, token, renewedToken }) {
   const client = axios.create();
   self.exports.default(client, { onRetry: self.beforeRetry });
-  const pay = (token) => client.post(url, {}, { headers: { Authorization: `Bearer ${token}`, "Idempotency-Key": key } });
+  const headers = (token) => ({ Authorization: `Bearer ${token}`, "Idempotency-Key": key });
+  const pay = (token) => client.post(url, {}, { headers: headers(token) });
 
   try {
     const response = await pay(token).catch((error) => {
