@@ -25,6 +25,7 @@ mod mcp;
 mod orders;
 mod postman;
 mod refusals;
+mod reloads;
 mod reverse_proxies;
 mod server;
 mod shop;
