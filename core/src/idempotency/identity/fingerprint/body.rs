@@ -44,7 +44,6 @@ pub(super) fn hash(
     fields: &Fields<'_>,
     content_type: &ContentType<'_>,
 ) -> HashedAs {
-    let request = &fields.message;
     let omitted = Omitted::find(digest, rules, fields);
 
     if rules.body == BodyFormat::None {
@@ -52,18 +51,11 @@ pub(super) fn hash(
         return HashedAs::Ignored;
     }
 
-    let normalized = match &omitted {
-        Some(omitted) => hash_normalized_without(digest, rules, fields, content_type, omitted),
-        None => hash_normalized(digest, rules, fields, content_type),
-    };
-    if normalized.is_ok() {
+    if hash_normalized(digest, rules, fields, content_type, &omitted).is_ok() {
         return HashedAs::Normalized;
     }
 
-    match &omitted {
-        Some(omitted) => hash_raw_without(digest, request, content_type, omitted),
-        None => hash_raw(digest, request.body, content_type),
-    }
+    hash_raw(digest, &fields.message, content_type, &omitted);
     HashedAs::Raw
 }
 
@@ -72,58 +64,47 @@ fn hash_normalized(
     rules: &FingerprintRules,
     fields: &Fields<'_>,
     content_type: &ContentType<'_>,
+    omitted: &Omitted,
 ) -> Result<(), NotNormalized> {
     let Message { headers, body, .. } = fields.message;
 
     // A compressed body is not decoded, so it cannot be parsed.
-    let must_stay_raw = rules.body == BodyFormat::Raw
-        || has_content_encoding(headers)
-        || is_too_large_to_normalize(rules, body);
-    if must_stay_raw {
+    if rules.body == BodyFormat::Raw || has_content_encoding(headers) {
         return Err(NotNormalized);
     }
 
-    match format_of(rules, headers, body) {
-        BodyFormat::Json => hash_json(digest, body, &rules.ignore),
-        BodyFormat::Xml => hash_xml(digest, fields, &rules.ignore, &[]),
-        BodyFormat::Form if content_type.may_be_form() => hash_form(digest, body, &rules.ignore),
-        // `format_of` has not detected JSON, so multipart is all that is left for `Auto` to try.
-        BodyFormat::Multipart | BodyFormat::Auto => hash_multipart(digest, body, content_type, &[]),
-        BodyFormat::Form | BodyFormat::Raw | BodyFormat::None => Err(NotNormalized),
-    }
-}
-
-/// Like [`hash_normalized`], without the `omitted` values. They show which format the body has.
-fn hash_normalized_without(
-    digest: &mut Digest,
-    rules: &FingerprintRules,
-    fields: &Fields<'_>,
-    content_type: &ContentType<'_>,
-    omitted: &Omitted,
-) -> Result<(), NotNormalized> {
-    let Message { headers, body, .. } = fields.message;
-    let Omitted { format, ranges } = omitted;
+    // Omitted values show which format the body has, so it need not be detected.
+    let format = match omitted.format {
+        None => format_of(rules, headers, body),
+        Some(FieldFormat::Json) if may_detect_json(rules, headers) => BodyFormat::Json,
+        Some(FieldFormat::Json | FieldFormat::Xml | FieldFormat::Form) => rules.body,
+    };
     let reduced = |limit| omitted.with_placeholders(body, limit).ok_or(NotNormalized);
 
-    match (format, rules.body) {
-        (FieldFormat::Json, BodyFormat::Json) => {
-            hash_json(digest, &reduced(MAX_NORMALIZED_BYTES)?, &rules.ignore)
+    match (format, omitted.format) {
+        (BodyFormat::Json, None | Some(FieldFormat::Json)) => {
+            let limit = if rules.body == BodyFormat::Auto {
+                MAX_DETECTED_JSON_BYTES
+            } else {
+                MAX_NORMALIZED_BYTES
+            };
+            hash_json(digest, &reduced(limit)?, &rules.ignore)
         }
-        (FieldFormat::Json, _) if may_detect_json(rules, headers) => {
-            hash_json(digest, &reduced(MAX_DETECTED_JSON_BYTES)?, &rules.ignore)
+        (BodyFormat::Xml, None | Some(FieldFormat::Xml))
+            if !is_too_large_to_normalize(rules, body) =>
+        {
+            hash_xml(digest, fields, &rules.ignore, &omitted.ranges)
         }
-        (FieldFormat::Xml, BodyFormat::Xml) if !is_too_large_to_normalize(rules, body) => {
-            hash_xml(digest, fields, &rules.ignore, ranges)
-        }
-        (FieldFormat::Form, BodyFormat::Form)
+        (BodyFormat::Form, None | Some(FieldFormat::Form))
             if content_type.may_be_form() && !is_too_large_to_normalize(rules, body) =>
         {
             hash_form(digest, &reduced(MAX_NORMALIZED_BYTES)?, &rules.ignore)
         }
-        (FieldFormat::Form, BodyFormat::Multipart | BodyFormat::Auto) => {
-            hash_multipart(digest, body, content_type, ranges)
+        // JSON has not been detected, so multipart is all that is left for `Auto` to try.
+        (BodyFormat::Multipart | BodyFormat::Auto, None | Some(FieldFormat::Form)) => {
+            hash_multipart(digest, body, content_type, &omitted.ranges)
         }
-        (FieldFormat::Json | FieldFormat::Xml | FieldFormat::Form, _) => Err(NotNormalized),
+        _ => Err(NotNormalized),
     }
 }
 
@@ -187,14 +168,7 @@ fn hash_multipart(
     Ok(())
 }
 
-fn hash_raw(digest: &mut Digest, body: &[u8], content_type: &ContentType<'_>) {
-    digest.part(b"raw");
-    digest
-        .optional(used_boundary(body, content_type))
-        .part(body);
-}
-
-fn hash_raw_without(
+fn hash_raw(
     digest: &mut Digest,
     request: &Message<'_>,
     content_type: &ContentType<'_>,
@@ -204,13 +178,13 @@ fn hash_raw_without(
 
     let mut document = None;
     match omitted.format {
-        FieldFormat::Json => {}
-        FieldFormat::Form => {
+        Some(FieldFormat::Json) => {}
+        None | Some(FieldFormat::Form) => {
             digest.optional(used_boundary(request.body, content_type));
         }
         // The positions refer to the decoded document. It has been decoded to find them, so this
         // does not fail.
-        FieldFormat::Xml => {
+        Some(FieldFormat::Xml) => {
             document = request
                 .typed_body()
                 .and_then(|body| xml::decode(&body))

@@ -1,7 +1,7 @@
 //! Finds the values that a fingerprint omits from a body, whether it is normalized or not: that of
 //! `replay.echo`, and the credentials that a retry may have renewed.
 
-use std::ops::Range;
+use std::{borrow::Cow, ops::Range};
 
 use crate::idempotency::{
     identity::{digest::Digest, echo::Echo},
@@ -12,10 +12,11 @@ use crate::idempotency::{
 /// Replaces an omitted value in a body that is then normalized. It is valid in JSON and in a form.
 const PLACEHOLDER: &[u8] = b"0";
 
-/// The omitted values of one body, of which there is at least one.
+/// The omitted values of one body. Most bodies have none.
+#[derive(Default)]
 pub(super) struct Omitted {
-    /// The format of their fields.
-    pub(super) format: FieldFormat,
+    /// The format of their fields, and so of the body. It is `None` if there are no values.
+    pub(super) format: Option<FieldFormat>,
     /// Their positions in the body, or in the decoded document if it is XML. They are sorted, and
     /// do not overlap.
     pub(super) ranges: Vec<Range<usize>>,
@@ -23,21 +24,15 @@ pub(super) struct Omitted {
 
 impl Omitted {
     /// Finds the values, and adds the names of their fields to `digest`.
-    pub(super) fn find(
-        digest: &mut Digest,
-        rules: &FingerprintRules,
-        fields: &Fields<'_>,
-    ) -> Option<Self> {
-        let mut omitted = None;
+    pub(super) fn find(digest: &mut Digest, rules: &FingerprintRules, fields: &Fields<'_>) -> Self {
+        let mut omitted = Self::default();
 
         if let Some(pointer) = &rules.echo
             && let Some(echo) = Echo::from_fields(pointer, fields)
         {
             digest.part(b"echo").part(pointer.as_str().as_bytes());
-            omitted = Some(Self {
-                format: FieldFormat::Json,
-                ranges: vec![echo.range()],
-            });
+            omitted.format = Some(FieldFormat::Json);
+            omitted.ranges.push(echo.range());
         }
         if rules.body == BodyFormat::None {
             return omitted;
@@ -49,17 +44,14 @@ impl Omitted {
                 continue;
             }
 
-            let found = omitted.get_or_insert_with(|| Self {
-                format: field.format(),
-                ranges: Vec::new(),
-            });
             // The same bytes can be read both as a form and as JSON or XML, and two such values
             // could overlap. A value of the second format is therefore kept.
-            if found.format == field.format() && !found.ranges.contains(&reading.value_range) {
+            let format = *omitted.format.get_or_insert(field.format());
+            if format == field.format() && !omitted.ranges.contains(&reading.value_range) {
                 digest.part(b"credential").part(field.kind().as_bytes());
                 digest.part(field.source().name().as_bytes());
-                found.ranges.push(reading.value_range.clone());
-                found.ranges.sort_unstable_by_key(|range| range.start);
+                omitted.ranges.push(reading.value_range.clone());
+                omitted.ranges.sort_unstable_by_key(|range| range.start);
             }
         }
         omitted
@@ -78,11 +70,18 @@ impl Omitted {
     ///
     /// Two attempts may have values of different lengths. If those counted towards the limit, one
     /// attempt could be normalized and the other hashed raw, and their fingerprints would differ.
-    pub(super) fn with_placeholders(&self, body: &[u8], max_bytes: usize) -> Option<Vec<u8>> {
-        let parts: Vec<_> = self.kept_parts(body).collect();
+    pub(super) fn with_placeholders<'b>(
+        &self,
+        body: &'b [u8],
+        max_bytes: usize,
+    ) -> Option<Cow<'b, [u8]>> {
+        if self.ranges.is_empty() {
+            return (body.len() <= max_bytes).then_some(Cow::Borrowed(body));
+        }
 
+        let parts: Vec<_> = self.kept_parts(body).collect();
         let kept_bytes: usize = parts.iter().map(|part| part.len()).sum();
         let length = kept_bytes + self.ranges.len() * PLACEHOLDER.len();
-        (length <= max_bytes).then(|| parts.join(PLACEHOLDER))
+        (length <= max_bytes).then(|| parts.join(PLACEHOLDER).into())
     }
 }
