@@ -44,7 +44,10 @@ pub(super) fn hash(
     fields: &Fields<'_>,
     content_type: &ContentType<'_>,
 ) -> HashedAs {
-    let omitted = Omitted::find(digest, rules, fields);
+    let omitted = Omitted::find(rules, fields);
+    for label in &omitted.labels {
+        digest.part(label.as_bytes());
+    }
 
     if rules.body == BodyFormat::None {
         digest.part(b"none");
@@ -64,7 +67,7 @@ fn hash_normalized(
     rules: &FingerprintRules,
     fields: &Fields<'_>,
     content_type: &ContentType<'_>,
-    omitted: &Omitted,
+    omitted: &Omitted<'_>,
 ) -> Result<(), NotNormalized> {
     let Message { headers, body, .. } = fields.message;
 
@@ -172,7 +175,7 @@ fn hash_raw(
     digest: &mut Digest,
     request: &Message<'_>,
     content_type: &ContentType<'_>,
-    omitted: &Omitted,
+    omitted: &Omitted<'_>,
 ) {
     digest.part(b"raw");
 

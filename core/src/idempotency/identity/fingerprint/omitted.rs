@@ -4,7 +4,7 @@
 use std::{borrow::Cow, ops::Range};
 
 use crate::idempotency::{
-    identity::{digest::Digest, echo::Echo},
+    identity::echo::Echo,
     message::{FieldFormat, Fields},
     policy::{BodyFormat, FingerprintRules},
 };
@@ -14,23 +14,24 @@ const PLACEHOLDER: &[u8] = b"0";
 
 /// The omitted values of one body. Most bodies have none.
 #[derive(Default)]
-pub(super) struct Omitted {
+pub(super) struct Omitted<'r> {
     /// The format of their fields, and so of the body. It is `None` if there are no values.
     pub(super) format: Option<FieldFormat>,
     /// Their positions in the body, or in the decoded document if it is XML. They are sorted, and
     /// do not overlap.
     pub(super) ranges: Vec<Range<usize>>,
+    /// What the fingerprint has in their place: the purpose and the name of each field.
+    pub(super) labels: Vec<&'r str>,
 }
 
-impl Omitted {
-    /// Finds the values, and adds the names of their fields to `digest`.
-    pub(super) fn find(digest: &mut Digest, rules: &FingerprintRules, fields: &Fields<'_>) -> Self {
+impl<'r> Omitted<'r> {
+    pub(super) fn find(rules: &'r FingerprintRules, fields: &Fields<'_>) -> Self {
         let mut omitted = Self::default();
 
         if let Some(pointer) = &rules.echo
             && let Some(echo) = Echo::from_fields(pointer, fields)
         {
-            digest.part(b"echo").part(pointer.as_str().as_bytes());
+            omitted.labels.extend(["echo", pointer.as_str()]);
             omitted.format = Some(FieldFormat::Json);
             omitted.ranges.push(echo.range());
         }
@@ -48,8 +49,8 @@ impl Omitted {
             // could overlap. A value of the second format is therefore kept.
             let format = *omitted.format.get_or_insert(field.format());
             if format == field.format() && !omitted.ranges.contains(&reading.value_range) {
-                digest.part(b"credential").part(field.kind().as_bytes());
-                digest.part(field.source().name().as_bytes());
+                let name = field.source().name();
+                omitted.labels.extend(["credential", field.kind(), name]);
                 omitted.ranges.push(reading.value_range.clone());
                 omitted.ranges.sort_unstable_by_key(|range| range.start);
             }
