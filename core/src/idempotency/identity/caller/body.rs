@@ -35,6 +35,8 @@ pub enum BodyCredentialError {
     NoHeaderValue,
     /// The field stands for a header that the request also has, with another value or repeated.
     Contradictory,
+    /// The field stands for a header, and the request has no room for another.
+    TooManyHeaders,
 }
 
 impl BodyCredentialError {
@@ -54,6 +56,7 @@ impl BodyCredentialError {
             Self::Contradictory => {
                 "a credential in the body differs from the header that it stands for"
             }
+            Self::TooManyHeaders => "the request has too many headers",
         }
     }
 }
@@ -155,7 +158,7 @@ impl BodyCredentials {
         let headers = self.headers.get_or_insert_with(|| sent.clone());
         match headers.try_insert(name, value) {
             Ok(_) => Ok(()),
-            Err(_) => Err(BodyCredentialError::TooLong),
+            Err(_) => Err(BodyCredentialError::TooManyHeaders),
         }
     }
 
