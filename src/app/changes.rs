@@ -14,7 +14,24 @@ pub(super) fn describe(old: &Settings, new: &Settings, mut keys: BTreeSet<Key>) 
     add_indirect_changes(old, new, &mut keys);
 
     let (old_modes, new_modes) = (modes(old), modes(new));
-    let mut lines = describe_routes(old, new);
+    let mut lines = Vec::new();
+
+    for route in new.routes.all() {
+        let name = &*route.name.0;
+        let mode = new_modes[name];
+        match old_modes.get(name).copied() {
+            None => lines.push(format!("route {name}: added in {mode} mode")),
+            Some(old_mode) if old_mode == mode => {}
+            Some(old_mode) => lines.push(format!("route {name}: {old_mode} -> {mode}")),
+        }
+    }
+
+    for route in old.routes.all() {
+        if !new_modes.contains_key(&*route.name.0) {
+            lines.push(format!("route {}: removed", route.name));
+        }
+    }
+
     for Key { route, path } in keys {
         let Some(name) = route else {
             lines.push(format!("{path} changed"));
@@ -76,29 +93,6 @@ fn add_indirect_changes(old: &Settings, new: &Settings, keys: &mut BTreeSet<Key>
             });
         }
     }
-}
-
-/// Returns a line for each route that was added, was removed or has another mode.
-fn describe_routes(old: &Settings, new: &Settings) -> Vec<String> {
-    let (old_modes, new_modes) = (modes(old), modes(new));
-
-    let mut lines = Vec::new();
-    for route in new.routes.all() {
-        let name = &*route.name.0;
-        let mode = new_modes[name];
-        match old_modes.get(name).copied() {
-            None => lines.push(format!("route {name}: added in {mode} mode")),
-            Some(old_mode) if old_mode == mode => {}
-            Some(old_mode) => lines.push(format!("route {name}: {old_mode} -> {mode}")),
-        }
-    }
-
-    for route in old.routes.all() {
-        if !new_modes.contains_key(&*route.name.0) {
-            lines.push(format!("route {}: removed", route.name));
-        }
-    }
-    lines
 }
 
 /// Returns the mode of each route, by its name.
