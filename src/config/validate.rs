@@ -61,21 +61,14 @@ pub(super) fn validate(
     env: Env<'_>,
     mut sink: Sink,
 ) -> Result<(Settings, Vec<Diagnostic>), Diagnostics> {
-    if let Some(settings) = build_settings(file, rotation, base_dir, env, &mut sink) {
-        let overlaps = Overlaps::new(settings.routes.all());
-        keyless_routes::check(file, &settings.routes, &overlaps, &mut sink);
-        warnings::report_warnings(file, &settings, &overlaps, env, &mut sink);
-
-        if !sink.has_errors() {
-            return Ok((settings, sink.finish()));
-        }
+    match build_settings(file, rotation, base_dir, env, &mut sink) {
+        Some(settings) if !sink.has_errors() => Ok((settings, sink.finish())),
+        Some(_) | None => Err(Diagnostics(sink.finish())),
     }
-
-    Err(Diagnostics(sink.finish()))
 }
 
-/// Builds the settings, even if there are errors. Returns `None` if a required value is missing or
-/// invalid.
+/// Builds and checks the settings, even if there are errors. Returns `None` if a required value is
+/// missing or invalid.
 fn build_settings(
     file: &ConfigFile,
     rotation: Rotation,
@@ -87,10 +80,12 @@ fn build_settings(
 
     key_sources::check_windows_are_used(file, sink);
     let credentials = Credentials::of(file);
-    let defaults = routes::resolve_defaults(file, &credentials, sink);
+    let defaults = Arc::new(routes::resolve_defaults(file, &credentials, sink));
     let routes = routes::resolve(file, &credentials, sink);
+
+    let overlaps = Overlaps::new(routes.iter().flatten().chain([&defaults]).map(Arc::as_ref));
     if let Some(routes) = &routes {
-        echo::check_when(file, routes, &defaults, sink);
+        echo::check_when(file, routes, &overlaps, sink);
     }
 
     let listen = resolve_listen(&file.server.listen.value, base_dir);
@@ -108,21 +103,21 @@ fn build_settings(
     admin_section::check_token_file(&file.admin, &admin, sink);
     admin_section::check_read_token(&file.admin, &admin, sink);
 
-    let mut all_routes = vec![&defaults];
-    all_routes.extend(routes.iter().flatten());
+    let mut all_routes = vec![defaults.as_ref()];
+    all_routes.extend(routes.iter().flatten().map(Arc::as_ref));
     let proxy = proxy_settings::resolve(file, listen, lookup_services, &all_routes, base_dir, sink);
 
     // The function gives up only now, so that a missing value does not hide other errors.
     let upstream = upstream?;
-    let routes = routes?;
+    let routes = routes.clone()?;
 
     let route_table = RouteTable {
-        routes: routes.into_iter().map(Arc::new).collect(),
-        defaults: Arc::new(defaults),
+        routes,
+        defaults: Arc::clone(&defaults),
         // A request without `Host` is matched against the upstream's authority.
         authority: upstream.authority(),
     };
-    Some(Settings {
+    let settings = Settings {
         proxy,
         upstream,
         store,
@@ -134,7 +129,11 @@ fn build_settings(
             format: file.log.format.value,
         },
         telemetry,
-    })
+    };
+
+    keyless_routes::check(file, &settings.routes, &overlaps, sink);
+    warnings::report_warnings(file, &settings, &overlaps, env, sink);
+    Some(settings)
 }
 
 /// Returns where to report a conflict between two keys: at `key`, or at `fallback` if `key` has its

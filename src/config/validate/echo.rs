@@ -5,6 +5,8 @@
 //! idempotency key, a route's `when` or a probe read that field, a retry would get another key or
 //! route, or would probe for another operation.
 
+use std::sync::Arc;
+
 use oncegate_core::{
     idempotency::{
         FieldSource, Policy, ProbePlan,
@@ -62,9 +64,12 @@ pub(super) fn check(rules: &Rules, policy: &Policy, sink: &mut Sink) {
 /// if `when` did not hold. For example, let `[defaults]` echo `json:/id`, and a route have
 /// `when = ["json:/id=1"]`. A request with the ID 0 gets `[defaults]`, but its retry with the ID 1
 /// gets the route.
-pub(super) fn check_when(file: &ConfigFile, routes: &[Route], defaults: &Route, sink: &mut Sink) {
-    let overlaps = Overlaps::new(routes.iter().chain([defaults]));
-
+pub(super) fn check_when(
+    file: &ConfigFile,
+    routes: &[Arc<Route>],
+    overlaps: &Overlaps<'_>,
+    sink: &mut Sink,
+) {
     for (route, section) in routes.iter().zip(&file.routes) {
         // Only a field of the body can be echoed.
         let mut when = route.matcher.when.iter();
@@ -73,7 +78,7 @@ pub(super) fn check_when(file: &ConfigFile, routes: &[Route], defaults: &Route, 
         }
 
         // These are the routes between which `route`'s `when` chooses.
-        let mut candidates = vec![route];
+        let mut candidates = vec![route.as_ref()];
         candidates.extend(overlaps.behind_with_other_body(route));
 
         for condition in &section.selector.when.value {

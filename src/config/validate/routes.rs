@@ -3,7 +3,7 @@
 //! A route's [`Rules`] include what it inherits, so an inherited setting is checked once per route.
 //! `Sink::finish` removes the repeated errors.
 
-use std::collections::HashSet;
+use std::{collections::HashSet, sync::Arc};
 
 use oncegate_core::{
     idempotency::{
@@ -61,7 +61,7 @@ pub(super) fn resolve(
     file: &ConfigFile,
     credentials: &Credentials<'_>,
     sink: &mut Sink,
-) -> Option<Vec<Route>> {
+) -> Option<Vec<Arc<Route>>> {
     let mut names = HashSet::new();
     let mut routes = Vec::with_capacity(file.routes.len());
 
@@ -93,13 +93,13 @@ pub(super) fn resolve(
             when: distinct_values(&selector.when),
         };
         let own_fields = own_fields(&section.rules, &file.defaults, &policy);
-        routes.push(Route {
+        routes.push(Arc::new(Route {
             name: name.value.clone(),
             matcher,
             policy,
             index: routes.len(),
             own_fields,
-        });
+        }));
     }
 
     let has_skipped_route = routes.len() < file.routes.len();
