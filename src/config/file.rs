@@ -19,7 +19,6 @@ pub(super) mod tls;
 use std::{collections::HashSet, path::PathBuf};
 
 use ipnet::IpNet;
-use oncegate_core::idempotency::policy::ScopeSource;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
@@ -95,15 +94,6 @@ impl ConfigFile {
 
         let values = self.all_rules().map(setting);
         values.filter(|value| !used.contains(&value.span)).collect()
-    }
-
-    pub(super) fn scope_sources(&self) -> impl Iterator<Item = &Located<ScopeSource>> {
-        let of_defaults = self.defaults.scope.value.iter();
-        let of_routes = self
-            .routes
-            .iter()
-            .flat_map(|route| &route.rules.scope.value);
-        of_defaults.chain(of_routes)
     }
 }
 

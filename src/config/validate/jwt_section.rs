@@ -9,7 +9,12 @@ use http::Uri;
 use oncegate_core::idempotency::policy::ScopeSource;
 
 use crate::{
-    config::{file::ConfigFile, sink::Sink, types::JwksLocation, value::later_span},
+    config::{
+        file::ConfigFile,
+        sink::Sink,
+        types::JwksLocation,
+        value::{Located, later_span},
+    },
     file_error,
     jwt::{self, KeySet, Trust},
     tls,
@@ -32,10 +37,7 @@ pub(super) fn resolve(
         return None;
     }
 
-    let first_use = file
-        .scope_sources()
-        .find(|source| matches!(source.value, ScopeSource::Jwt(_)))?;
-
+    let first_use = first_claim(file)?;
     let trust = match (&jwt.secret.value, &jwt.jwks.value) {
         (Some(secret), _) => Ok(Trust::Secret(secret.clone())),
         (None, Some(JwksLocation::File(path))) => file_source(base_dir.join(path)).map(Trust::Jwks),
@@ -65,6 +67,13 @@ pub(super) fn resolve(
         audience: audiences.map(|audience| audience.value.clone()).collect(),
     };
     Some(jwt::Settings { trust, rules })
+}
+
+/// Returns the first `jwt:` entry of any `scope`, starting with that of `[defaults]`.
+pub(super) fn first_claim(file: &ConfigFile) -> Option<&Located<ScopeSource>> {
+    let sections = [&file.defaults].into_iter().chain(file.all_rules());
+    let mut sources = sections.flat_map(|rules| &rules.scope.value);
+    sources.find(|source| matches!(source.value, ScopeSource::Jwt(_)))
 }
 
 fn file_source(path: PathBuf) -> Result<jwt::JwksSource, String> {

@@ -15,7 +15,7 @@ use oncegate_core::{
     routes::{AllOff, Overlaps, Reachability, Route},
 };
 
-use super::fields::is_within;
+use super::{fields::is_within, jwt_section::first_claim};
 use crate::{
     config::{
         Settings,
@@ -99,10 +99,7 @@ fn check_jwt(file: &ConfigFile, settings: &Settings, sink: &mut Sink) {
         }
         None => {
             // If a scope has a claim, the settings are missing because of an error.
-            let has_claim = file
-                .scope_sources()
-                .any(|source| matches!(source.value, ScopeSource::Jwt(_)));
-            if has_claim {
+            if first_claim(file).is_some() {
                 return;
             }
 
@@ -141,7 +138,7 @@ fn check_jwks(section: &Jwt, source: &JwksSource, sink: &mut Sink) {
 }
 
 fn check_tool_headers(file: &ConfigFile, sink: &mut Sink) {
-    for entry in file.scope_sources() {
+    for entry in file.all_rules().flat_map(|rules| &rules.scope.value) {
         if let ScopeSource::Header(name) | ScopeSource::TrustedHeader(name) = &entry.value
             && is_tool_header(name)
         {
