@@ -218,10 +218,10 @@ impl<'r, L> Group<'r, L> {
         }
     }
 
-    fn read_body(
+    fn read_body<'a>(
         self,
-        message: &Message<'_>,
-        search: impl FnOnce(&Body<'_>, &[L]) -> Result<Vec<Reading>, ExtractError>,
+        message: &Message<'a>,
+        search: impl FnOnce(&Body<'a>, &[L]) -> Result<Vec<Reading>, ExtractError>,
     ) {
         self.read(|locations| {
             if message.body.is_empty() {
@@ -250,6 +250,8 @@ static NOT_READ: Reading = Reading::unreadable(ExtractError::Malformed);
 pub struct Fields<'a> {
     pub(crate) message: Message<'a>,
     readings: HashMap<Cow<'a, FieldSource>, Reading>,
+    /// The decoded body, if it was searched as XML. The positions of XML fields refer to it.
+    pub(crate) xml_document: Option<Cow<'a, str>>,
 }
 
 impl<'a> Fields<'a> {
@@ -266,6 +268,7 @@ impl<'a> Fields<'a> {
             return Self {
                 message: *message,
                 readings,
+                xml_document: None,
             };
         }
 
@@ -306,14 +309,17 @@ impl<'a> Fields<'a> {
                 .map(|target| Reading::from_json(target, message.body))
                 .collect())
         });
+        let mut xml_document = None;
         in_xml.read_body(message, |body, paths| {
-            let selections = xml::select_all(&xml::decode(body)?, paths)?;
+            let document = xml_document.insert(xml::decode(body)?);
+            let selections = xml::select_all(document, paths)?;
             Ok(selections.into_iter().map(Reading::from_xml).collect())
         });
 
         Self {
             message: *message,
             readings,
+            xml_document,
         }
     }
 

@@ -15,7 +15,7 @@ mod select;
 
 use std::{iter, ops::Range};
 
-pub(crate) use self::encoding::decode;
+pub(super) use self::encoding::decode;
 pub(super) use self::select::{Selection, select_all};
 use super::{ExtractError, FieldSource, Fields, ParseSourceError};
 
@@ -97,20 +97,19 @@ pub(crate) fn without(
     ignored: &[String],
     omitted: &[Range<usize>],
 ) -> Result<String, ExtractError> {
-    let body = fields.message.typed_body()?;
-    let document = decode(&body)?;
-
     let mut removed_ranges = omitted.to_vec();
     for field in ignored_fields(ignored) {
         removed_ranges.extend(fields.get(&field).range.clone()?);
     }
     removed_ranges.sort_by_key(|range| range.start);
 
+    let document = fields.xml_document.as_deref();
+    let document = document.ok_or(ExtractError::OtherFormat)?;
     let mut kept = String::new();
 
     // `document` lacks the byte order mark. It is put back, because only the ignored nodes may be
     // removed.
-    if body.has_byte_order_mark {
+    if fields.message.typed_body()?.has_byte_order_mark {
         kept.push('\u{feff}');
     }
 

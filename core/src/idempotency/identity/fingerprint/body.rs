@@ -58,7 +58,7 @@ pub(super) fn hash(
         return HashedAs::Normalized;
     }
 
-    hash_raw(digest, &fields.message, content_type, &omitted);
+    hash_raw(digest, fields, content_type, &omitted);
     HashedAs::Raw
 }
 
@@ -173,29 +173,21 @@ fn hash_multipart(
 
 fn hash_raw(
     digest: &mut Digest,
-    request: &Message<'_>,
+    fields: &Fields<'_>,
     content_type: &ContentType<'_>,
     omitted: &Omitted<'_>,
 ) {
+    let body = fields.message.body;
     digest.part(b"raw");
 
-    let mut document = None;
-    match omitted.format {
-        Some(FieldFormat::Json) => {}
+    let text = match omitted.format {
         None | Some(FieldFormat::Form) => {
-            digest.optional(used_boundary(request.body, content_type));
+            digest.optional(used_boundary(body, content_type));
+            body
         }
-        // The positions refer to the decoded document. It has been decoded to find them, so this
-        // does not fail.
-        Some(FieldFormat::Xml) => {
-            document = request
-                .typed_body()
-                .and_then(|body| xml::decode(&body))
-                .ok()
-        }
-    }
-
-    let text = document.as_deref().map_or(request.body, str::as_bytes);
+        Some(FieldFormat::Json) => body,
+        Some(FieldFormat::Xml) => fields.xml_document.as_deref().map_or(body, str::as_bytes),
+    };
     for part in omitted.kept_parts(text) {
         digest.part(part);
     }
