@@ -3,7 +3,7 @@
 //! `when` selects the route. If a retry could change one of its fields unnoticed, it could get
 //! another route, and with it another record ID or probe. The fingerprint must therefore cover
 //! every field in `when`. A header is simply added to it. A field of the body that the fingerprint
-//! leaves out is an error.
+//! leaves out is an error, unless `when` only asks whether the route's key is present.
 
 use oncegate_core::idempotency::{
     FieldSource,
@@ -13,7 +13,7 @@ use oncegate_core::idempotency::{
     },
 };
 
-use super::fields::is_fingerprinted;
+use super::{fields::is_fingerprinted, key_sources::only_source};
 use crate::config::{
     file::{Route, Rules, outcome::OutcomeConditions},
     sink::Sink,
@@ -51,7 +51,10 @@ pub(super) fn check_when(route: &Route, sink: &mut Sink) {
             let hint = "use `json:/POINTER`, `xml:/PATH` or `form:NAME`; `body` is only for \
                  `outcome.release_if` and `outcome.unknown_if`";
             sink.error(span.clone(), message).hint(hint);
-        } else if !is_header && !is_fingerprinted(field, &route.rules) {
+        } else if !is_header
+            && !is_fingerprinted(field, &route.rules)
+            && !tests_for_key(&condition.value, &route.rules)
+        {
             let message = format!("`{field}` in `when` is not covered by the fingerprint");
             let hint = "a retry could change it and get another route; change `fingerprint.body` \
                  or `fingerprint.ignore`";
@@ -72,6 +75,14 @@ pub(super) fn check_when(route: &Route, sink: &mut Sink) {
             sink.error(span.clone(), message).hint(hint);
         }
     }
+}
+
+/// Returns whether `condition` holds for every request that has the route's key. A request for
+/// which it is false has no key, so it is not a retry.
+fn tests_for_key(condition: &Condition, rules: &Rules) -> bool {
+    condition.test == Test::Present
+        && only_source(&rules.key.sources.value)
+            .is_some_and(|source| source.fields().contains(&condition.field))
 }
 
 /// Checks `outcome.release_if` and `outcome.unknown_if`.

@@ -716,6 +716,16 @@ fn check_refuses_unsafe_conditions_and_finds_hidden_routes() {
             "fingerprint.body = 'none'",
             "not covered by the fingerprint",
         ),
+        (
+            "'json:/a'",
+            "fingerprint.body = 'none'\nkey.sources = ['json:/id', 'json:/a']",
+            "not covered by the fingerprint",
+        ),
+        (
+            "'json:/a=1'",
+            "fingerprint.body = 'none'\nkey.sources = ['json:/a']",
+            "not covered by the fingerprint",
+        ),
         ("'json:/a=1', 'json:/a=2'", "", "requires two values"),
         ("'json:/a='", "", "invalid condition"),
         ("'op=pay'", "", "invalid condition"),
