@@ -862,20 +862,63 @@ fn record_outlasts_the_senders_resend_button() {
     }
 }
 
-#[test]
-fn wechat_refund_is_refused_at_the_path_for_payments() {
-    let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).route(&recipe("wechat")).start();
-    let refund = |path| {
-        Req::new("POST", path)
-            .header("Content-Type", "text/xml")
-            .body("<xml><return_code>SUCCESS</return_code><req_info>T87G</req_info></xml>")
-    };
+const WECHAT_SUCCESS: &str = "<xml><return_code>SUCCESS</return_code></xml>";
 
-    proxy
-        .send(&refund("/webhooks/wechat-pay"))
-        .assert_problem(400, "key-missing", "not-executed");
-    proxy.send(&refund("/refunds")).assert_unmarked(201);
+/// The fields of a payment that precede `trade_type` in the signed text.
+const WECHAT_PAYMENT: &str = "<out_trade_no>A-1</out_trade_no><result_code>SUCCESS</result_code>\
+                              <total_fee>100</total_fee>";
+
+fn wechat_notification(root: &str, fields: &str) -> Req {
+    let body = format!("<{root}><return_code>SUCCESS</return_code>{fields}</{root}>");
+    Req::new("POST", "/webhooks/wechat-pay")
+        .header("Content-Type", "text/xml")
+        .body(body)
+}
+
+#[test]
+fn wechat_notifications_without_an_id_reach_the_handler() {
+    let upstream = Upstream::start(acknowledge(WECHAT_SUCCESS));
+    let proxy = Proxy::builder(&upstream).route(&recipe("wechat")).start();
+
+    for fields in [
+        "<req_info>T87G</req_info>",
+        "<req_info>Xq2p</req_info>",
+        "<result_code>SUCCESS</result_code><combine_out_trade_no>C-1</combine_out_trade_no>",
+        "<result_code>SUCCESS</result_code><change_type>ADD</change_type>",
+        "<out_trade_no>A-2</out_trade_no><trade_state>PAY_FAIL</trade_state>",
+    ] {
+        let response = proxy.send(&wechat_notification("xml", fields));
+        assert_eq!(response.assert_unmarked(200).text(), WECHAT_SUCCESS);
+    }
+    assert_eq!(upstream.executions_total(), 5);
+}
+
+#[test]
+fn wechat_payment_runs_once_however_its_id_is_written() {
+    let upstream = Upstream::start(acknowledge(WECHAT_SUCCESS));
+    let proxy = Proxy::builder(&upstream).route(&recipe("wechat")).start();
+    let send = |root, rest: &str| {
+        proxy.send(&wechat_notification(
+            root,
+            &format!("{WECHAT_PAYMENT}{rest}"),
+        ))
+    };
+    let real = "<trade_type>APP</trade_type><transaction_id>42</transaction_id>";
+
+    send("xml", real).assert_executed(200);
+    send("xml", &format!("{real}<nonce_str>b</nonce_str>")).assert_replayed(200);
+
+    // These have the same signature, which omits the root element and every empty field.
+    let joined = "<trade_type>APP&amp;transaction_id=42</trade_type>";
+    for (root, rest) in [
+        ("other", real.to_owned()),
+        ("xml", joined.to_owned()),
+        ("xml", format!("{joined}<transaction_id/>")),
+        ("xml", format!("{joined}<result_code>SUCCESS</result_code>")),
+        ("xml", format!("<transaction_id/>{real}")),
+    ] {
+        assert_eq!(send(root, &rest).status, 400, "{root}: {rest}");
+    }
     assert_eq!(upstream.executions_total(), 1);
 }
 
