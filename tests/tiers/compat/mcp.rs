@@ -4,6 +4,7 @@
 use std::process::Command;
 
 use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
 
 use crate::{
     clients::Client,
@@ -31,6 +32,13 @@ fn printed_result() -> String {
     let file = read_repo_file(EXAMPLE);
     let comment = file.lines().find(|line| line.starts_with("# {"));
     comment.unwrap().trim_start_matches("# ").to_owned()
+}
+
+/// Returns a version 4 UUID, which is the same in every attempt of the operation `name`.
+fn key_of(name: &str) -> String {
+    let bytes = Sha256::digest(name)[..16].try_into().unwrap();
+    let uuid = uuid::Builder::from_random_bytes(bytes).into_uuid();
+    uuid.to_string()
 }
 
 #[derive(Clone, Copy)]
@@ -99,11 +107,12 @@ impl Deployment {
 
     /// Makes one attempt to pay `to`, and returns its result or error.
     fn pay(&self, to: &str) -> String {
-        self.client.pay(&json!({ "to": to }))
+        self.client.pay(&json!({ "to": to, "key": key_of(to) }))
     }
 
     fn pay_in_new_session(&self, to: &str) -> String {
-        self.client.pay(&json!({ "to": to, "newSession": true }))
+        self.client
+            .pay(&json!({ "to": to, "key": key_of(to), "newSession": true }))
     }
 
     /// Makes an attempt whose response `relay` loses.
@@ -150,7 +159,7 @@ fn tool_that_asks_for_confirmation_runs_once() {
     let pay = |to, answer| {
         deployment
             .client
-            .pay(&json!({ "to": to, "answer": answer }))
+            .pay(&json!({ "to": to, "key": key_of(to), "answer": answer }))
     };
 
     assert_eq!(pay("hesitant", "decline"), "declined");
@@ -189,6 +198,38 @@ fn retry_in_a_new_session_gets_its_result_and_keeps_that_session() {
         deployment.ledger(),
         json!(["payee-1", "payee-2", "payee-3"])
     );
+}
+
+#[test]
+fn two_sessions_cannot_share_a_result_by_choosing_the_same_key() {
+    let deployment = Deployment::start(Sdk::TypeScript, "json");
+    let pay_in_new_session = |key: &str| {
+        let call = json!({ "to": "carol", "key": key, "newSession": true });
+        deployment.client.pay(&call)
+    };
+
+    for key in ["transfer-1", "00000000-0000-0000-0000-000000000001"] {
+        let refusal = pay_in_new_session(key);
+        assert!(refusal.contains("key-invalid"), "{key}: {refusal}");
+    }
+    assert_eq!(deployment.ledger(), json!([]));
+
+    let version_7 = "019A3F5C-7B2E-7D41-9C68-3E5F0A1B2C4D";
+    for key in [&key_of("first"), version_7] {
+        assert_eq!(pay_in_new_session(key), "paid carol");
+    }
+    assert_eq!(deployment.ledger(), json!(["carol", "carol"]));
+}
+
+#[test]
+fn tool_that_asks_for_confirmation_needs_a_random_key_too() {
+    let deployment = Deployment::start(Sdk::Python, "json");
+
+    let call = json!({ "to": "carol", "key": "transfer-1", "answer": "accept" });
+    let refusal = deployment.client.pay(&call);
+
+    assert!(refusal.starts_with("error: "), "{refusal}");
+    assert_eq!(deployment.ledger(), json!([]));
 }
 
 #[test]

@@ -1,8 +1,8 @@
 // An MCP client. Usage: node client.js URL
 //
-// Each line of input is a JSON object with `to`, and makes one attempt to pay that recipient, whose name is also the
-// key. With `newSession`, the client first ends its session and starts another. Each line of output is the text of the
-// result, or the error.
+// Each line of input is a JSON object with `to` and `key`, and makes one attempt to pay that recipient. With
+// `newSession`, the client first ends its session and starts another. Each line of output is the text of the result, or
+// the error.
 
 const readline = require("node:readline");
 const { Client } = require("@modelcontextprotocol/sdk/client/index.js");
@@ -17,8 +17,8 @@ async function connect() {
   return client;
 }
 
-async function pay(client, to) {
-  const call = { name: "create_transfer", arguments: { to }, _meta: { idempotencyKey: to } };
+async function pay(client, to, key) {
+  const call = { name: "create_transfer", arguments: { to }, _meta: { idempotencyKey: key } };
 
   try {
     // With `onprogress`, the SDK copies the request's ID to `_meta.progressToken`.
@@ -34,13 +34,13 @@ async function main() {
   let client = await connect();
 
   for await (const line of readline.createInterface({ input: process.stdin })) {
-    const { to, newSession } = JSON.parse(line);
+    const { to, key, newSession } = JSON.parse(line);
     if (newSession) {
       await client.transport.terminateSession();
       await client.close();
       client = await connect();
     }
-    console.log(await pay(client, to));
+    console.log(await pay(client, to, key));
   }
 
   await client.close();

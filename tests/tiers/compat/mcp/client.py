@@ -15,7 +15,7 @@ from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
 
 
-async def pay(http, to, answer=None):
+async def pay(http, to, key, answer=None):
     async def confirm(_context, _question):
         return ElicitResult(action=answer, content={})
 
@@ -23,7 +23,7 @@ async def pay(http, to, answer=None):
     transport = streamable_http_client(sys.argv[1], http_client=http, keep_open_on_network_error=True)
     async with Client(transport, elicitation_callback=confirm) as client:
         try:
-            result = await client.call_tool(tool, {"to": to}, meta={"idempotencyKey": to})
+            result = await client.call_tool(tool, {"to": to}, meta={"idempotencyKey": key})
         except (MCPError, httpx2.TransportError) as error:
             return f"error: {error}"
 
