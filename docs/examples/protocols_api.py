@@ -3,7 +3,7 @@
     POST /webhooks/stripe      accepts an event with the signature "valid", but loses it if the file "broken" exists
     POST /checkout/preview/    takes an HTML form
     POST /graphql              takes a GraphQL mutation
-    POST /rpc                  takes a JSON-RPC call
+    POST /rpc                  takes a JSON-RPC call, unless it has the cookie "session=expired"
     POST /soap                 takes a SOAP envelope
 
 Listens on 127.0.0.1:9000.
@@ -55,7 +55,11 @@ class Protocols(api.Payments):
 
     def json_rpc(self, body):
         call = json.loads(body)
-        self.respond(200, {"jsonrpc": "2.0", "id": call["id"], "result": pay(call["params"]["order"])})
+        if self.headers.get("Cookie") == "session=expired":
+            outcome = {"error": {"code": 100, "message": "Session expired"}}
+        else:
+            outcome = {"result": pay(call["params"]["order"])}
+        self.respond(200, {"jsonrpc": "2.0", "id": call["id"], **outcome})
 
     def soap(self, body):
         payment = pay(ElementTree.fromstring(body).findtext(".//{*}Order"))

@@ -125,6 +125,24 @@ fn invalid_params_after_a_commit_do_not_release_the_key() {
 }
 
 #[test]
+fn retry_after_an_expired_session_is_forwarded_on_either_route() {
+    let error = json!({ "id": 1, "error": { "code": 100, "message": "Session expired" } });
+
+    for method in ["transfer.create", "user.rename"] {
+        let deployment = Deployment::start();
+        let proxy = &deployment.proxy;
+
+        let first = post(&call(method, 1)).header("X-Reply", &error.to_string());
+        proxy.send(&first).assert_released(200);
+
+        let retry = post(&call(method, 2)).header("X-Reply", &result(2).to_string());
+        proxy.send(&retry).assert_executed(200);
+        proxy.send(&retry).assert_replayed(200);
+        assert_eq!(deployment.api.requests().len(), 2);
+    }
+}
+
+#[test]
 fn batch_is_one_operation_and_must_keep_its_ids() {
     let deployment = Deployment::start();
     let proxy = &deployment.proxy;
