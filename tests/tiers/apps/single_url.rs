@@ -144,6 +144,10 @@ const SOAP_KEY_PREFIX: &str = "00000000-0000-4000-8000-";
 #[test]
 fn every_soap_transfer_is_made_exactly_once() {
     let (service, port) = (Service::start("soap_bank"), ReservedPort::new());
+    let mut users = tools::python();
+    users.arg("../apps/soap_users.py").arg(service.database());
+    tools::stdout(users.args(["alice", "bob"]));
+
     let mut lookup = tools::python();
     lookup
         .arg(repo_root().join("docs/examples/lookup_service.py"))

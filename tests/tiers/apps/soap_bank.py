@@ -8,11 +8,14 @@ import os
 import sqlite3
 from contextlib import closing
 
+from lxml import etree
 from spyne import Application, Fault, Integer, ServiceBase, Unicode, rpc
 from spyne.protocol.soap import Soap11
 from spyne.server.wsgi import WsgiApplication
 
 logging.disable()
+
+WSSE = "http://docs.oasis-open.org/wss/2004/01/oasis-200401-wss-wssecurity-secext-1.0.xsd"
 
 
 def execute(statement, *values):
@@ -34,6 +37,17 @@ class Bank(ServiceBase):
         statement = "INSERT INTO transfers (owner, request_id, recipient, amount) VALUES (?, ?, ?, ?)"
         return execute(statement, owner, RequestId, To, Amount)
 
+
+def use_standard_fault(context):
+    """spyne can only make codes in the envelope's namespace."""
+    code = context.out_document.find(".//faultcode")
+    if code.text.endswith(":Client.AuthenticationError"):
+        standard = etree.Element("faultcode", nsmap={"wsse": WSSE})
+        standard.text = "wsse:FailedAuthentication"
+        code.getparent().replace(code, standard)
+
+
+Bank.event_manager.add_listener("method_exception_document", use_standard_fault)
 
 protocols = {"in_protocol": Soap11(validator="lxml"), "out_protocol": Soap11()}
 application = WsgiApplication(Application([Bank], "urn:bank", **protocols))

@@ -2,9 +2,11 @@
 
 Alice makes transfers that differ only in their key, whose last group is the operation's number. Meanwhile Bob makes one
 every second, and a stranger tries Bob's name with a wrong password. Prints `[ROW, ATTEMPTS]` for each of Alice's.
-Each of hers is then repeated with a wrong password, and with a digest of the right one.
+Each of hers is then repeated with a wrong password, and with a digest of the right one. Every attempt has a new
+WS-Addressing `MessageID`.
 """
 
+import contextlib
 import json
 import sys
 import threading
@@ -14,6 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import requests
 import zeep
+from zeep.wsa import WsAddressingPlugin
 from zeep.wsse.username import UsernameToken
 from zeep.wsse.utils import WSU
 
@@ -28,7 +31,8 @@ class TokenWithTime(UsernameToken):
 
 
 def connect(user, password, use_digest=False):
-    client = zeep.Client(f"{url}?wsdl", wsse=TokenWithTime(user, password, use_digest=use_digest))
+    token = TokenWithTime(user, password, use_digest=use_digest)
+    client = zeep.Client(f"{url}?wsdl", wsse=token, plugins=[WsAddressingPlugin()])
     return client.create_service("{urn:bank}Application", url)
 
 
@@ -76,12 +80,24 @@ def other_traffic():
         try:
             assert attempt(stranger, str(uuid.uuid4())) is None
         except zeep.exceptions.Fault as fault:
-            assert fault.code.endswith(":Client.AuthenticationError"), fault.code
+            assert fault.code == "wsse:FailedAuthentication", fault.code
             refusals += 1
     assert refusals
 
 
+def correct_a_password():
+    key = str(uuid.uuid4())
+    with contextlib.suppress(zeep.exceptions.Fault):
+        stranger.Transfer(key, "carol", 1050)
+        raise AssertionError("the wrong password was accepted")
+
+    row = bob.Transfer(key, "carol", 1050)
+    assert bob.Transfer(key, "carol", 1050) == row
+
+
 alice, bob, stranger = connect("alice", "alice"), connect("bob", "bob"), connect("bob", "wrong")
+correct_a_password()
+
 finished = threading.Event()
 with ThreadPoolExecutor(operations + 1) as pool:
     others = pool.submit(other_traffic)

@@ -4,6 +4,7 @@
 use std::{net::TcpStream, process::Command, sync::Mutex};
 
 use rusqlite::Connection;
+use tempfile::TempDir;
 
 use crate::support::{
     client::Req,
@@ -16,7 +17,11 @@ use crate::support::{
 };
 
 const SERVICE: &str = "docs/examples/lookup_service.py";
-const WRONG_PASSWORD: &str = "<Password>guess</Password>";
+const EXAMPLE: &str = "docs/examples/soap.toml";
+
+const ALICE: &str = "<Username>alice</Username><Password>alice</Password>";
+const BOB: &str = "<Username>bob</Username><Password>bob</Password>";
+const WRONG_PASSWORD: &str = "<Username>alice</Username><Password>guess&amp;1</Password>";
 
 fn key(number: u8) -> String {
     format!("8e03978e-40d5-43dd-bc93-6894a57f93{number:02}")
@@ -32,13 +37,14 @@ fn envelope(header: &str, body: &str) -> String {
 
 /// The upstream reads its behaviour from `nonce`.
 fn transfer(key: &str, amount: u32, nonce: &str) -> Req {
-    transfer_with("<Password>right</Password>", key, amount, nonce)
+    transfer_with(ALICE, key, amount, nonce)
 }
 
-fn transfer_with(password: &str, key: &str, amount: u32, nonce: &str) -> Req {
-    let token = format!("<Username>alice</Username>{password}<Nonce>{nonce}</Nonce>");
+fn transfer_with(login: &str, key: &str, amount: u32, nonce: &str) -> Req {
+    let token = format!("{login}<Nonce>{nonce}</Nonce>");
     let header = format!(
-        "<Security><Timestamp>{nonce}</Timestamp><UsernameToken Id='{nonce}'>{token}\
+        "<MessageID>{nonce}</MessageID>\
+         <Security><Timestamp>{nonce}</Timestamp><UsernameToken Id='{nonce}'>{token}\
          <Created>{nonce}</Created></UsernameToken></Security>"
     );
     let body = format!(
@@ -50,6 +56,26 @@ fn transfer_with(password: &str, key: &str, amount: u32, nonce: &str) -> Req {
         .body(envelope(&header, &body))
 }
 
+fn transfer_with_header(header: &str, key: &str) -> Req {
+    let body = format!("<Transfer><RequestId>{key}</RequestId></Transfer>");
+    Req::new("POST", "/soap")
+        .header("Content-Type", "text/xml")
+        .body(envelope(header, &body))
+}
+
+fn fault(code: &str) -> String {
+    envelope(
+        "",
+        &format!("<s:Fault><faultcode>{code}</faultcode></s:Fault>"),
+    )
+}
+
+fn printed_route() -> String {
+    let file = read_repo_file(EXAMPLE);
+    file.split_once("[[route]]").unwrap().1.to_owned()
+}
+
+/// Each user's password is its name. The fault for another password is in no `release_if`.
 fn api(database: Connection) -> Upstream {
     let database = Mutex::new(database);
     Upstream::start(Script::on_request(move |exchange| {
@@ -62,84 +88,100 @@ fn api(database: Connection) -> Upstream {
                 .next()
                 .unwrap()
         };
-        let behaviour = match text("Password") {
-            "right" => text("Nonce"),
-            _ => "wrong",
+        let behaviour = if text("Password") == text("Username") {
+            text("Nonce")
+        } else {
+            "wrong"
         };
         if !matches!(behaviour, "wrong" | "fail-before") {
             exchange.execute();
-            let insert = "INSERT INTO transfers (request_id, recipient, amount) VALUES (?, 'Zoë & \
-                 Co A/S +1', ?)";
-            database
-                .lock()
-                .unwrap()
-                .execute(insert, [text("RequestId"), text("Amount")])
-                .unwrap();
+            let insert = "INSERT INTO transfers (owner, request_id, recipient, amount) \
+                          VALUES (?, ?, 'Zoë & Co A/S +1', ?)";
+            let values = ["Username", "RequestId", "Amount"].map(text);
+            database.lock().unwrap().execute(insert, values).unwrap();
         }
         let code = match behaviour {
-            "wrong" => "Client.AuthenticationError",
-            "fail-before" | "fail-after" => "Server",
+            "wrong" => "axis2ns7:FailedAuthentication",
+            "fail-before" | "fail-after" => "s:Server",
             _ => return exchange.respond(200, &[], envelope("", "<TransferResponse/>").as_bytes()),
         };
-        let fault = envelope(
-            "",
-            &format!("<s:Fault><faultcode>soap11env:{code}</faultcode></s:Fault>"),
-        );
-        exchange.respond(500, &[("Content-Type", "text/xml")], fault.as_bytes());
+        exchange.respond(500, &[("Content-Type", "text/xml")], fault(code).as_bytes());
     }))
+}
+
+/// The example's route, in front of an API and the example's lookup service.
+struct Deployment {
+    proxy: Proxy,
+    api: Upstream,
+    database: Connection,
+    _service: KillOnDrop,
+    _port: ReservedPort,
+    _dir: TempDir,
+}
+
+impl Deployment {
+    /// Alice has made the transfer of 5 with the key `old_key`, whose record has expired.
+    fn start(old_key: &str) -> Self {
+        let (dir, port) = (tempfile::tempdir().unwrap(), ReservedPort::new());
+        let (path, service_port) = (dir.path().join("bank.db"), port.address.port().to_string());
+        let python = |script: &str| {
+            let mut python = Command::new("python3");
+            python.arg(repo_root().join(script)).arg(&path);
+            python
+        };
+
+        let mut users = python("tests/tiers/apps/soap_users.py");
+        assert!(users.args(["alice", "bob"]).status().unwrap().success());
+        let database = Connection::open(&path).unwrap();
+        let columns = "id INTEGER PRIMARY KEY, owner, request_id, recipient, amount INTEGER";
+        database
+            .execute_batch(&format!(
+                "CREATE TABLE transfers ({columns});
+                 INSERT INTO transfers VALUES (1, 'alice', '{old_key}', 'Zoë & Co A/S +1', 5)"
+            ))
+            .unwrap();
+
+        let api = api(Connection::open(&path).unwrap());
+        let service = KillOnDrop(python(SERVICE).arg(&service_port).spawn().unwrap());
+        let route = printed_route()
+            .replace("9500", &service_port)
+            .replace("\"2m\"", "\"0s\"");
+        let proxy = Proxy::builder(&api).route(&route).start();
+        proxy.wait_until("the service listens", || {
+            TcpStream::connect(port.address).is_ok()
+        });
+
+        Self {
+            proxy,
+            api,
+            database,
+            _service: service,
+            _port: port,
+            _dir: dir,
+        }
+    }
 }
 
 #[test]
 fn faults_are_resolved_by_the_example_lookup_service() {
-    assert!(read_repo_file(SERVICE).lines().count() <= 50);
-    let (dir, port) = (tempfile::tempdir().unwrap(), ReservedPort::new());
-    let (path, service_port) = (dir.path().join("bank.db"), port.address.port().to_string());
-    let database = Connection::open(&path).unwrap();
-    // The record of this earlier transfer has expired.
-    let create =
-        "CREATE TABLE transfers (id INTEGER PRIMARY KEY, request_id, recipient, amount INTEGER)";
-    database
-        .execute_batch(&format!(
-            "{create}; INSERT INTO transfers VALUES (1, '{}', 'Zoë & Co A/S +1', 5)",
-            key(3)
-        ))
-        .unwrap();
-    let api = api(Connection::open(&path).unwrap());
-    let script = repo_root().join(SERVICE);
-    let _service = KillOnDrop(
-        Command::new("python3")
-            .arg(script)
-            .arg(&path)
-            .arg(&service_port)
-            .spawn()
-            .unwrap(),
-    );
-    let file = read_repo_file("docs/examples/soap.toml")
-        .replace("9500", &service_port)
-        .replace("\"2m\"", "\"0s\"");
-    let proxy = Proxy::builder(&api)
-        .route(file.split_once("[[route]]").unwrap().1)
-        .start();
-    proxy.wait_until("the service listens", || {
-        TcpStream::connect(port.address).is_ok()
-    });
+    assert!(read_repo_file(SERVICE).lines().count() <= 75);
+    let deployment = Deployment::start(&key(3));
+    let (proxy, api, database) = (&deployment.proxy, &deployment.api, &deployment.database);
 
     proxy
         .send(&transfer("guessable", 1, "a"))
         .assert_problem(400, "key-invalid", "not-executed");
-    proxy
-        .send(&transfer_with(WRONG_PASSWORD, &key(1), 1, "a"))
-        .assert_released(500);
     proxy.send(&transfer(&key(1), 1, "a")).assert_executed(200);
     proxy.send(&transfer(&key(1), 1, "b")).assert_replayed(200);
-    for password in [WRONG_PASSWORD, "<Password/>", ""] {
+    for password in ["<Password>guess</Password>", "<Password/>", ""] {
+        let login = format!("<Username>alice</Username>{password}");
         proxy
-            .send(&transfer_with(password, &key(1), 1, "a"))
+            .send(&transfer_with(&login, &key(1), 1, "a"))
             .assert_problem(409, "caller-changed", "mismatch");
     }
     let checks = "oncegate_probe_checks_total{route=\"transfer\",verdict=\"executed\"}";
     proxy.wait_until("a check has passed", || {
-        Scrape::fetch(&proxy).get(checks) > 0.0
+        Scrape::fetch(proxy).get(checks) > 0.0
     });
 
     proxy
@@ -181,4 +223,100 @@ fn faults_are_resolved_by_the_example_lookup_service() {
         .send(&transfer(&key(3), 900, "e"))
         .assert_executed(200);
     assert_eq!(api.executions_total(), 3);
+}
+
+#[test]
+fn probe_gives_no_receipt_to_a_wrong_password_or_another_user() {
+    for login in [WRONG_PASSWORD, BOB] {
+        let deployment = Deployment::start(&key(1));
+        let proxy = &deployment.proxy;
+        let request = transfer_with(login, &key(1), 5, "fail-before");
+
+        proxy.send(&request).assert_marked(500, "unknown");
+        proxy
+            .send(&request)
+            .assert_problem(409, "outcome-unknown", "unknown");
+
+        proxy.wait_log_text("403");
+        assert_eq!(proxy.log_count("guess"), 0);
+        assert_eq!(deployment.api.executions_total(), 0);
+    }
+}
+
+#[test]
+fn standard_fault_for_a_wrong_password_releases_the_key() {
+    let api = Upstream::payments();
+    let proxy = Proxy::builder(&api).route(&printed_route()).start();
+
+    let mut faults = vec![fault("soap11env:Client.AuthenticationError")];
+    for prefix in ["wsse", "a", "ns1"] {
+        let code = format!("{prefix}:FailedAuthentication");
+        let soap_1_2 = format!(
+            "<s:Fault><s:Code><s:Value>s:Sender</s:Value>\
+             <s:Subcode><s:Value>{code}</s:Value></s:Subcode></s:Code></s:Fault>"
+        );
+        faults.extend([fault(&code), envelope("", &soap_1_2)]);
+    }
+
+    for fault in faults {
+        api.set_script(Script::on_request(move |exchange| {
+            exchange.respond(500, &[("Content-Type", "text/xml")], fault.as_bytes());
+        }));
+        proxy
+            .send(&transfer_with(WRONG_PASSWORD, &key(1), 1, "a"))
+            .assert_released(500);
+    }
+
+    api.set_script(Script::pay());
+    proxy.send(&transfer(&key(1), 1, "b")).assert_executed(201);
+    assert_eq!(api.executions_total(), 1);
+}
+
+#[test]
+fn basic_and_saml_clients_get_replays_with_the_scope_from_the_comment() {
+    let basic = |secret: &str| {
+        transfer_with_header("", &key(1)).header("Authorization", &format!("Basic {secret}"))
+    };
+    let saml = |secret: &str| {
+        let signature = format!("<Signature><SignatureValue>{secret}</SignatureValue></Signature>");
+        let header = format!("<Security><Assertion>{signature}</Assertion></Security>");
+        transfer_with_header(&header, &key(1))
+    };
+
+    let file = read_repo_file(EXAMPLE);
+    let comment = file.split_once("[upstream]").unwrap().0;
+    let entries: Vec<&str> = comment.split('"').skip(1).step_by(2).collect();
+    assert_eq!(entries.len(), 2);
+
+    let requests = [["YTph", "YTpi"].map(basic), ["YTph", "YTpi"].map(saml)];
+    for (entry, [request, stranger]) in entries.into_iter().zip(requests) {
+        let api = Upstream::payments();
+        let as_printed = Proxy::builder(&api).route(&printed_route()).start();
+        as_printed
+            .send(&request)
+            .assert_problem(400, "caller-unknown", "not-executed");
+
+        let route = printed_route().replace("scope = [", &format!("scope = ['{entry}',"));
+        let proxy = Proxy::builder(&api).route(&route).start();
+        proxy.send(&request).assert_executed(201);
+        proxy.send(&request).assert_replayed(201);
+        proxy
+            .send(&stranger)
+            .assert_problem(409, "caller-changed", "mismatch");
+        assert_eq!(api.executions_total(), 1);
+    }
+}
+
+#[test]
+fn request_with_two_security_headers_is_refused() {
+    let api = Upstream::payments();
+    let proxy = Proxy::builder(&api).route(&printed_route()).start();
+
+    let header = format!(
+        "<Security s:actor='urn:gateway'/><Security><UsernameToken>{ALICE}</UsernameToken></Security>"
+    );
+    proxy
+        .send(&transfer_with_header(&header, &key(1)))
+        .assert_problem(400, "request-invalid", "not-executed");
+    assert!(api.requests().is_empty());
 }
