@@ -3,9 +3,9 @@
 //! with `tests/run apps`.
 //!
 //! Clients retry until they succeed, while the faults in [`faults`] occur and another user sends
-//! steady traffic. Nobody resolves a record. [`browser`] uses Redmine's web interface instead.
-//! [`visit`] follows one customer through five frameworks, and [`forms`] one whose pages send no
-//! key.
+//! steady traffic. Only for Parse Server does an operator resolve records. [`browser`] uses
+//! Redmine's web interface instead. [`visit`] follows one customer through five frameworks, and
+//! [`forms`] one whose pages send no key.
 
 #![expect(
     clippy::unwrap_used,

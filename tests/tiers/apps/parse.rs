@@ -5,6 +5,8 @@ use std::{
     env, fs,
     process::Command,
     sync::{Arc, Mutex},
+    thread,
+    time::Duration,
 };
 
 use serde_json::{Value, json};
@@ -15,7 +17,10 @@ use crate::{
     process_group::ProcessGroup,
     support::{
         admin,
+        encryption::write_key_files,
+        fault_relay::FaultRelay,
         http1::Address,
+        metrics::Scrape,
         port::ReservedPort,
         postgres::PostgresServer,
         proxy::{ADMIN_TOKEN, Proxy, ProxyBuilder},
@@ -25,7 +30,9 @@ use crate::{
     tools,
 };
 
+const EXAMPLE: &str = "docs/examples/parse.toml";
 const USERS: usize = 8;
+const OPERATOR_INTERVAL: Duration = Duration::from_secs(2);
 const PAYMENTS_PATH: &str = "/parse/classes/Payment";
 
 /// Parse Server on its own PostgreSQL server, killed on drop.
@@ -57,6 +64,13 @@ impl ParseServer {
         let query = format!(r#"SELECT {columns} FROM "Payment" ORDER BY amount"#);
         let rows = self.database.sql(&query);
         rows.lines().map(str::to_owned).collect()
+    }
+
+    /// Waits for a locked table, unlike the server's own queries.
+    fn has_payment(&self, stamp: &str) -> bool {
+        let query =
+            format!(r#"SET lock_timeout = 0; SELECT 1 FROM "Payment" WHERE reference = '{stamp}'"#);
+        !self.database.sql(&query).trim().is_empty()
     }
 
     /// Starts a relay that loses the response to every new payment.
@@ -128,7 +142,8 @@ fn start_proxy(upstream: &Upstream, port: &ReservedPort) -> Proxy {
         .env("ONCEGATE_ADMIN_TOKEN", ADMIN_TOKEN)
         .flag(&format!("--listen={}", port.address))
         .flag("--admin=127.0.0.1:0");
-    fs::write(config.file(), read_repo_file("docs/examples/parse.toml")).unwrap();
+    fs::write(config.file(), read_repo_file(EXAMPLE)).unwrap();
+    write_key_files(config.dir());
 
     let mut proxy = Proxy::spawn(config);
     proxy.find_listeners();
@@ -153,6 +168,29 @@ fn deploy() -> Deployment<ParseServer> {
     }
 }
 
+/// Acts as the operator, who frees the key of each unknown outcome that has no payment. The probe
+/// must resolve the others. Returns the number of keys that were freed.
+fn free_unsaved_payments(faults: &Faults<ParseServer>) -> usize {
+    let unknown = admin::list_all(
+        faults.proxy.lock().unwrap().as_ref().unwrap(),
+        "state=unknown",
+    );
+
+    let mut freed = 0;
+    for record in unknown {
+        if faults.app.has_payment(record["stamp"].as_str().unwrap()) {
+            continue;
+        }
+
+        let verdict =
+            json!({ "executed": false, "attempt": record["attempt"], "reason": "not saved" });
+        let proxy = faults.proxy.lock().unwrap();
+        let response = admin::resolve(proxy.as_ref().unwrap(), &admin::id_of(&record), verdict);
+        freed += usize::from(response.status == 200);
+    }
+    freed
+}
+
 #[test]
 fn every_payment_is_made_exactly_once_and_shown_only_to_its_user() {
     let deployment = deploy();
@@ -161,7 +199,14 @@ fn every_payment_is_made_exactly_once_and_shown_only_to_its_user() {
         .arg(server_url(&deployment.address))
         .args([USERS, OPERATIONS].map(|count| count.to_string()))
         .arg(GIVE_UP_AFTER.as_secs().to_string());
-    let receipts: Vec<Value> = serde_json::from_str(&tools::stdout(&mut clients)).unwrap();
+
+    let mut freed = 0;
+    let clients = thread::spawn(move || tools::stdout(&mut clients));
+    while !clients.is_finished() {
+        freed += free_unsaved_payments(&deployment.faults);
+        thread::sleep(OPERATOR_INTERVAL);
+    }
+    let receipts: Vec<Value> = serde_json::from_str(&clients.join().unwrap()).unwrap();
 
     let rows = deployment
         .faults
@@ -171,7 +216,7 @@ fn every_payment_is_made_exactly_once_and_shown_only_to_its_user() {
     let renewed = receipts.iter().filter(|receipt| receipt["renewed"] == true);
     let renewed = renewed.count();
     println!(
-        "Parse: {} rows, {renewed} finished after a new login, {faults:?}",
+        "Parse: {} rows, {renewed} finished after a new login, {freed} freed, {faults:?}",
         rows.len()
     );
 
@@ -199,6 +244,36 @@ fn every_payment_is_made_exactly_once_and_shown_only_to_its_user() {
         assert_eq!(record["state"], "completed", "{record}");
     }
     deployment.expect_no_problem();
+}
+
+#[test]
+fn payment_that_its_payer_cannot_read_is_not_made_again() {
+    let server = ParseServer::start();
+    let relay = FaultRelay::start(server.address());
+    // If the file ever sets `settle`, the retries must arrive after that time.
+    let settle = regex::Regex::new(r"(?m)^probe\.settle = .*").unwrap();
+    let file = read_repo_file(EXAMPLE);
+    let file = settle.replace(&file, "probe.settle = '0s'");
+    let proxy = Proxy::with_printed_file(&format!("http://{}", relay.address()), &file);
+    let pay = |arguments: &[&str]| {
+        let mut client = node("pay_once.js");
+        tools::stdout(client.arg(server_url(proxy.address())).args(arguments))
+    };
+
+    // oncegate trusts a probe only after it has found a payment.
+    assert_eq!(pay(&["order-1", "1"]), "paid\n");
+    let checks = r#"oncegate_probe_checks_total{route="create-payment",verdict="executed"}"#;
+    proxy.wait_until("a check has passed", || {
+        Scrape::fetch(&proxy).get(checks) > 0.0
+    });
+
+    relay.lose_reply_to(b"order-2");
+    let result = pay(&["order-2", "2", "accounting"]);
+
+    assert_eq!(server.payments("amount"), ["1", "2"]);
+    assert!(result.starts_with("error: "), "{result}");
+    let record = admin::single_record(&proxy, "state=unknown");
+    assert!(server.has_payment(record["stamp"].as_str().unwrap()));
 }
 
 #[test]

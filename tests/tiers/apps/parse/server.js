@@ -21,7 +21,7 @@ const payment = {
   classLevelPermissions: { create: users, find: users, get: users, update: users },
 };
 
-/** Names the payer, and hides the payment from other users. */
+/** Names the payer, and hides the payment from other users unless it has its own ACL. */
 function cloud(Parse) {
   Parse.Cloud.beforeSave("Payment", ({ object, user, master }) => {
     if (master) {
@@ -29,7 +29,7 @@ function cloud(Parse) {
     }
 
     object.set("payer", user.getUsername());
-    object.setACL(new Parse.ACL(user));
+    object.setACL(object.getACL() ?? new Parse.ACL(user));
   });
 }
 
