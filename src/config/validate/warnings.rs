@@ -3,14 +3,14 @@
 mod rules;
 mod wildcards;
 
-use std::net::IpAddr;
+use std::{iter, net::IpAddr};
 
 use ipnet::IpNet;
 use oncegate_core::{
     idempotency::{
         FieldSource,
         identity::caller::is_tool_header,
-        policy::{ScopeSource, risk::Risk},
+        policy::{Mode, ScopeSource, risk::Risk},
     },
     routes::{AllOff, Overlaps, Reachability, Route},
 };
@@ -52,6 +52,7 @@ pub(super) fn report_warnings(
     check_certificates(file, settings, sink);
     check_upstream(file, sink);
     check_store(file, settings, env, sink);
+    check_body_credentials(file, settings, sink);
     check_jwt(file, settings, sink);
     check_tool_headers(file, sink);
     check_unused_tables(file, sink);
@@ -349,6 +350,38 @@ fn check_store(file: &ConfigFile, settings: &Settings, env: Env<'_>, sink: &mut 
                     `encryption_key = \"${file:/run/secrets/oncegate.key}\"`";
         sink.warning(span.clone(), message).hint(hint);
     }
+}
+
+/// Warns at the first credential in a body, if the store lacks a key. Such a credential is often a
+/// password, which is easy to guess from its plain hash.
+fn check_body_credentials(file: &ConfigFile, settings: &Settings, sink: &mut Sink) {
+    let store = &settings.store;
+    if matches!(store.location, Location::Memory) || store.keys.primary().is_some() {
+        return;
+    }
+
+    let routes = file.routes.iter().map(|route| &route.rules);
+    let Some(credential) = iter::once(&file.defaults)
+        .chain(routes)
+        .filter(|rules| rules.mode.value != Mode::Off)
+        .find_map(|rules| rules.body_credentials().next())
+    else {
+        return;
+    };
+
+    let (message, hint) = match store.hash_key.id() {
+        None => (
+            "without `store.hash_key`, a reader of the store can guess a credential in the body",
+            "set `store.hash_key` and `store.encryption_key`, as `oncegate init` does; a new hash \
+             key lets retries of earlier requests execute again, so first read \
+             docs/guides/encryption.md#encrypt-an-existing-store",
+        ),
+        Some(_) => (
+            "without `store.encryption_key`, a stored response can reveal a credential in the body",
+            "see docs/guides/encryption.md#encrypt-an-existing-store",
+        ),
+    };
+    sink.warning(credential.span, message).hint(hint);
 }
 
 /// Returns whether the store may be on another machine.

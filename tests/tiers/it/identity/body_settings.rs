@@ -1,6 +1,12 @@
 //! What `oncegate check` accepts together with a credential in the body.
 
-use crate::support::proxy::{ProxyBuilder, run_cli};
+use std::fs;
+
+use crate::support::{
+    encryption::write_key_files,
+    proxy::{ProxyBuilder, run_cli, run_cli_in},
+    repo::read_repo_file,
+};
 
 const IN_SCOPE: &str = "scope = ['json:/token']\nkey.uniqueness = 'caller'";
 const FOR_HEADER: &str = "caller_headers.from_body.X-Token = 'json:/token'";
@@ -151,4 +157,53 @@ fn probe_neither_stores_a_credential_nor_mistakes_its_caller() {
         &format!("{with_token}\n{fetch}"),
         "is a credential",
     );
+}
+
+#[test]
+fn check_warns_of_a_credential_unless_the_store_has_both_keys() {
+    const HASH_KEY: &str = "hash_key = '${file:oncegate-hash.key}'";
+    const ENCRYPTION_KEY: &str = "encryption_key = '${file:oncegate.key}'";
+
+    let dir = tempfile::tempdir().unwrap();
+    write_key_files(dir.path());
+    let check = |store: &str, route: &str| {
+        let file = format!(
+            "upstream.url = 'http://127.0.0.1:9000'\n[store]\n{store}\n\
+             [[route]]\nname = 'pay'\npath = '/pay'\n{route}"
+        );
+        fs::write(dir.path().join("oncegate.toml"), file).unwrap();
+
+        let output = run_cli_in(dir.path(), &["check"]);
+        assert_eq!(output.code, 0, "{}", output.stderr);
+        output.stderr
+    };
+
+    for route in [IN_SCOPE, FOR_HEADER] {
+        for (store, missing) in [("", "hash_key"), (HASH_KEY, "encryption_key")] {
+            let warnings = check(store, route);
+            let expected = format!("warning: without `store.{missing}`");
+            assert_eq!(warnings.matches(&expected).count(), 1, "{warnings}");
+        }
+
+        assert_eq!(check(&format!("{HASH_KEY}\n{ENCRYPTION_KEY}"), route), "");
+        assert_eq!(check("", &format!("{route}\nmode = 'off'")), "");
+    }
+}
+
+#[test]
+fn examples_with_secrets_use_the_keys_that_init_generates() {
+    let dir = tempfile::tempdir().unwrap();
+    assert_eq!(run_cli_in(dir.path(), &["init", "."]).code, 0);
+    let path = dir.path().join("oncegate.toml");
+    let store_of = |file: &str| file.parse::<toml::Table>().unwrap().remove("store");
+    let generated = store_of(&fs::read_to_string(&path).unwrap()).unwrap();
+
+    for example in ["soap", "parse", "hidden-field"] {
+        let file = read_repo_file(&format!("docs/examples/{example}.toml"));
+        assert_eq!(store_of(&file).as_ref(), Some(&generated), "{example}");
+
+        fs::write(&path, file).unwrap();
+        let output = run_cli_in(dir.path(), &["check"]);
+        assert_eq!((output.code, &*output.stderr), (0, ""), "{example}");
+    }
 }
