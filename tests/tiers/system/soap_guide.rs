@@ -313,7 +313,8 @@ fn request_with_two_security_headers_is_refused() {
     let proxy = Proxy::builder(&api).route(&printed_route()).start();
 
     let header = format!(
-        "<Security s:actor='urn:gateway'/><Security><UsernameToken>{ALICE}</UsernameToken></Security>"
+        "<Security s:actor='urn:gateway'/>\
+         <Security><UsernameToken>{ALICE}</UsernameToken></Security>"
     );
     proxy
         .send(&transfer_with_header(&header, &key(1)))
