@@ -6,8 +6,7 @@ use http::{HeaderMap, StatusCode, request::Parts};
 use oncegate_core::{
     idempotency::{
         HeaderList, NotStored, Overload, Policy, Rejection, UnknownReason, WallMillis,
-        policy::{KeyRules, OnUnknown},
-        protocol::rejection::retry_after,
+        policy::OnUnknown, protocol::rejection::retry_after,
     },
     routes::Route,
 };
@@ -21,7 +20,10 @@ use super::{
     reply::{
         Reply,
         error_page::ProblemFormat,
-        problem::{Problem, cause, detail},
+        problem::{
+            Problem, cause,
+            detail::{self, ClientKey},
+        },
     },
     request::{RequestContext, validate::ProtocolError},
 };
@@ -107,6 +109,7 @@ impl ProxyError {
         self,
         context: &RequestContext,
         route: &Route,
+        key: ClientKey,
         upload: &mut impl Upload,
         access: &mut AccessLog,
     ) -> impl Future<Output = Reply> {
@@ -126,7 +129,7 @@ impl ProxyError {
         );
 
         let request = &context.inbound.parts;
-        let problem = self.to_problem(&route.policy, context.inbound.caller_headers());
+        let problem = self.to_problem(&route.policy, context.inbound.caller_headers(), key);
         if self.counts_as_rejected() {
             let observations = context.config.observations(route);
             observations.record_rejected(problem.kind);
@@ -164,10 +167,15 @@ impl ProxyError {
         }
     }
 
-    pub(super) fn to_problem(&self, policy: &Policy, headers: &HeaderMap) -> Problem {
+    pub(super) fn to_problem(
+        &self,
+        policy: &Policy,
+        headers: &HeaderMap,
+        key: ClientKey,
+    ) -> Problem {
         match self {
             Self::Rejected { rejection, cause } => {
-                let mut problem = Problem::rejection(rejection, policy, headers);
+                let mut problem = Problem::rejection(rejection, policy, headers, key);
                 problem.cause = cause.or(problem.cause);
                 problem
             }
@@ -177,7 +185,7 @@ impl ProxyError {
             } => {
                 // Round up, so that the retry arrives after `probe.settle`.
                 let seconds = remaining.as_secs() + 1;
-                Problem::rejection(rejection, policy, headers).with_retry_after(seconds)
+                Problem::rejection(rejection, policy, headers, key).with_retry_after(seconds)
             }
             Self::Protocol(error) => Problem::protocol_error(*error),
             // The response is still needed, because a client that only half-closed its connection
@@ -186,25 +194,25 @@ impl ProxyError {
                 let in_progress = Rejection::InProgress {
                     started_at: *started_at,
                 };
-                Problem::rejection(&in_progress, policy, headers)
+                Problem::rejection(&in_progress, policy, headers, key)
             }
             Self::StillRunning => still_running(policy),
             Self::NoResponse(NoAnswer { reason, cause }) => {
-                no_response(*reason, &policy.unknown, &policy.key).with_cause(*cause)
+                no_response(*reason, &policy.unknown, key).with_cause(*cause)
             }
             Self::ResponseTruncated {
                 original_status,
                 idempotency_status,
-            } => response_truncated(*original_status, *idempotency_status),
+            } => response_truncated(*original_status, *idempotency_status, key),
             Self::LoggedOut(LoggedOut {
                 cause,
                 cors_headers,
-            }) => Problem::logged_out(cors_headers.clone()).with_cause(*cause),
-            Self::AuthorizationFailed(fault) => Problem::new(
+            }) => Problem::logged_out(cors_headers.clone(), key).with_cause(*cause),
+            Self::AuthorizationFailed(fault) => Problem::retryable(
                 ProblemType::UpstreamUnreachable,
-                "A response is stored for this idempotency key, but the authorization check \
-                 required to replay it could not be completed. This request was not executed; \
-                 retry with the same key.",
+                "A response is stored for this operation, but the authorization check required to \
+                 replay it could not be completed",
+                key,
             )
             .with_cause(
                 fault
@@ -212,11 +220,11 @@ impl ProxyError {
                     .about(LookupKind::ReplayAuthorize)
                     .unless_out_of_descriptors(),
             ),
-            Self::AuthorizationTimedOut => Problem::new(
+            Self::AuthorizationTimedOut => Problem::retryable(
                 ProblemType::UpstreamTimeout,
-                "A response is stored for this idempotency key, but the authorization check \
-                 required to replay it timed out. This request was not executed; retry with the \
-                 same key.",
+                "A response is stored for this operation, but the authorization check required to \
+                 replay it timed out",
+                key,
             )
             .with_cause(
                 Fault::ApiSlow
@@ -242,7 +250,7 @@ fn still_running(policy: &Policy) -> Problem {
 pub(super) fn no_response(
     reason: UnknownReason,
     on_unknown: &OnUnknown,
-    key: &KeyRules,
+    key: ClientKey,
 ) -> Problem {
     let (status, cause) = match reason {
         UnknownReason::UpstreamTimeout | UnknownReason::Shutdown => (
@@ -268,10 +276,16 @@ pub(super) fn no_response(
 fn response_truncated(
     original_status: StatusCode,
     idempotency_status: IdempotencyStatus,
+    key: ClientKey,
 ) -> Problem {
-    let detail = "The upstream server responded with the status in original_status, but its \
-                  response body was incomplete. Check the result through the API before using a \
-                  new idempotency key.";
+    let next_attempt = match key {
+        ClientKey::Present => "using a new idempotency key",
+        ClientKey::Absent => "sending the request again",
+    };
+    let detail = format!(
+        "The upstream server responded with the status in original_status, but its response body \
+         was incomplete. Check the result through the API before {next_attempt}."
+    );
 
     Problem::new(ProblemType::ResponseNotStored, detail)
         .with_status(StatusCode::BAD_GATEWAY)
@@ -315,9 +329,137 @@ pub(super) async fn problem_reply(
 mod tests {
     use http::Response;
     use http_body_util::BodyExt;
-    use oncegate_core::idempotency::samples;
+    use oncegate_core::idempotency::{
+        identity::key::KeyError, policy::Anonymous, protocol::rejection::CancelRejection, samples,
+    };
 
     use super::*;
+    use crate::proxy::reply::problem::tests::rejections;
+
+    fn all_errors() -> Vec<ProxyError> {
+        let cause = Fault::ApiSlow.because("timed out");
+
+        let mut errors = vec![
+            ProtocolError::MethodNotAllowed { close: false }.into(),
+            ProtocolError::UnsupportedCoding.into(),
+            ProtocolError::Loop.into(),
+            ProxyError::StillRunning,
+            ProxyError::NoResponse(NoAnswer {
+                reason: UnknownReason::ResponseLost,
+                cause,
+            }),
+            ProxyError::ResponseTruncated {
+                original_status: StatusCode::CREATED,
+                idempotency_status: IdempotencyStatus::Executed,
+            },
+            ProxyError::LoggedOut(LoggedOut {
+                cause,
+                cors_headers: Vec::new(),
+            }),
+            ProxyError::AuthorizationFailed(Fault::ApiSlow),
+            ProxyError::AuthorizationTimedOut,
+        ];
+        errors.extend(rejections().into_iter().map(ProxyError::from));
+        errors
+    }
+
+    struct Texts {
+        rejection: Option<Rejection>,
+        title: String,
+        detail: String,
+    }
+
+    /// Returns the texts of every error, under each setting that affects them.
+    async fn all_texts(key: ClientKey) -> Vec<Texts> {
+        let headers = HeaderMap::from_iter([(http::header::COOKIE, "a=b".parse().unwrap())]);
+
+        let mut texts = Vec::new();
+        for (unknown, anonymous) in [
+            (OnUnknown::Hold, Anonymous::Reject),
+            (OnUnknown::Retry, Anonymous::Share),
+            (
+                OnUnknown::Probe(samples::probe_plan(None)),
+                Anonymous::Reject,
+            ),
+        ] {
+            let mut policy = samples::policy();
+            policy.unknown = unknown;
+            policy.scope.anonymous = anonymous;
+
+            for error in all_errors() {
+                let response = error.to_problem(&policy, &headers, key).into_document("");
+                let bytes = response.into_body().collect().await.unwrap().to_bytes();
+                let document: serde_json::Value = serde_json::from_slice(&bytes).unwrap();
+
+                texts.push(Texts {
+                    rejection: error.rejection().cloned(),
+                    title: document["title"].as_str().unwrap().to_owned(),
+                    detail: document["detail"].as_str().unwrap().to_owned(),
+                });
+            }
+        }
+        texts
+    }
+
+    #[tokio::test]
+    async fn detail_speaks_to_the_client_in_at_most_three_sentences() {
+        for key in [ClientKey::Present, ClientKey::Absent] {
+            for Texts { detail, .. } in all_texts(key).await {
+                assert!(detail.split(". ").count() <= 3, "{detail}");
+                assert!(!detail.contains("operator"), "{detail}");
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn not_executed_comes_with_the_earlier_attempt_and_the_key() {
+        for key in [ClientKey::Present, ClientKey::Absent] {
+            for Texts {
+                rejection, detail, ..
+            } in all_texts(key).await
+            {
+                // A cancellation proves that no attempt was executed.
+                if !detail.contains("not executed") || rejection == Some(Rejection::Cancelled) {
+                    continue;
+                }
+
+                let has_warning = detail.contains("but an earlier attempt may have been.")
+                    || detail.starts_with("An earlier, identical request");
+                assert!(has_warning, "{detail}");
+
+                // Only a request without a key gets `WindowEnded`.
+                if key == ClientKey::Present && rejection != Some(Rejection::WindowEnded) {
+                    assert!(
+                        detail.ends_with("keep the same idempotency key."),
+                        "{detail}"
+                    );
+                }
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn request_without_a_key_hears_of_one_only_if_it_needs_one() {
+        // Only a request with a key gets the last two.
+        let about_keys = [
+            Rejection::KeyMissing,
+            Rejection::CancelUnsupported(CancelRejection::NoKey),
+            Rejection::KeyInvalid(KeyError::Empty),
+            Rejection::Cancelled,
+        ];
+
+        for Texts {
+            rejection,
+            title,
+            detail,
+        } in all_texts(ClientKey::Absent).await
+        {
+            let text = format!("{title}: {detail}").to_lowercase();
+            let text = text.replace("header:x-api-key", "a credential");
+            let is_about_keys = rejection.is_some_and(|reason| about_keys.contains(&reason));
+            assert_eq!(text.contains("key"), is_about_keys, "{text}");
+        }
+    }
 
     /// Returns the response to `error` on a route with a `response_timeout` of 7 seconds.
     async fn response_to(error: ProxyError) -> Response<String> {
@@ -325,7 +467,7 @@ mod tests {
             response_timeout: Duration::from_secs(7),
             ..samples::policy()
         };
-        let problem = error.to_problem(&policy, &HeaderMap::new());
+        let problem = error.to_problem(&policy, &HeaderMap::new(), ClientKey::Present);
 
         let (head, body) = problem.into_document("urn:oncegate:problem:").into_parts();
         let bytes = body.collect().await.unwrap().to_bytes();

@@ -25,7 +25,7 @@ use super::{
     reply::{
         Reply, add_idempotency_headers,
         cors::{self, CorsRequest},
-        problem::{Problem, cause},
+        problem::{Problem, cause, detail::ClientKey},
     },
     request::{
         RequestContext,
@@ -183,7 +183,14 @@ pub(crate) async fn respond(
 
     let mut reply = match result {
         Ok(reply) => reply,
-        Err(error) => Box::pin(error.into_reply(&context, &route, &mut upload, access)).await,
+        Err(error) => {
+            let key = if has_enforced_key {
+                ClientKey::Present
+            } else {
+                ClientKey::Absent
+            };
+            Box::pin(error.into_reply(&context, &route, key, &mut upload, access)).await
+        }
     };
 
     // A request that has bypassed the store has no record, so its retry would execute again.

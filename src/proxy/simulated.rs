@@ -1,15 +1,15 @@
 //! The answers about an unknown outcome with the default settings, for `oncegate drill`.
 
 use http::{HeaderMap, Response};
-use oncegate_core::idempotency::{
-    RecordId, UnknownReason,
-    policy::{KeyRules, OnUnknown},
-};
+use oncegate_core::idempotency::{RecordId, UnknownReason, policy::OnUnknown};
 
 use super::{
     body::Body,
     error,
-    reply::{add_idempotency_headers, problem::Problem},
+    reply::{
+        add_idempotency_headers,
+        problem::{Problem, detail::ClientKey},
+    },
 };
 use crate::telemetry::timestamp;
 
@@ -18,7 +18,7 @@ pub(crate) fn unanswered_request() -> Response<Body> {
     respond(error::no_response(
         UnknownReason::UpstreamTimeout,
         &OnUnknown::Hold,
-        &KeyRules::default(),
+        ClientKey::Present,
     ))
 }
 
@@ -26,7 +26,7 @@ pub(crate) fn unanswered_request() -> Response<Body> {
 pub(crate) fn held_retry() -> Response<Body> {
     respond(Problem::outcome_unknown(
         &OnUnknown::Hold,
-        &KeyRules::default(),
+        ClientKey::Present,
         Some(timestamp::now()),
     ))
 }

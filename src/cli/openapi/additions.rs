@@ -107,17 +107,19 @@ pub(super) fn key_extension(policy: &Policy) -> Value {
 
 /// Returns the description of each of oncegate's errors by status.
 pub(super) fn error_descriptions(policy: &Policy) -> BTreeMap<u16, String> {
-    const TOO_LARGE: &str =
-        "The body is too large (request-too-large). This request was not executed.";
-    const BAD_GATEWAY: &str = "The API was unreachable or gave no answer. \
-                               Idempotency-Status says whether it was executed.";
-    const UNAVAILABLE: &str =
-        "This request was not executed; retry with the same key after Retry-After.";
-    const TIMEOUT: &str = "The API did not respond in time, and may still execute the request. \
-                           Retry with the same key.";
-    const UNAUTHENTICATED: &str = "The caller is not logged in (caller-unknown). This request was \
-                                   not executed; log in and retry with the same key.";
+    const NOT_EXECUTED: &str =
+        "This request was not executed, but an earlier attempt may have been.";
+    const BAD_GATEWAY: &str = "The API was unreachable or gave no answer. Idempotency-Status says \
+                               whether this request was executed. An earlier attempt may have \
+                               been.";
+    const TIMEOUT: &str = "The API did not respond in time, and may still execute the request.";
     const REUSED: &str = "The key was used for a different request (key-reused).";
+
+    let retry = if policy.key.has_only_request_hash() {
+        "Retry it unchanged"
+    } else {
+        "Retry with the same key"
+    };
 
     let mut descriptions = BTreeMap::<u16, String>::new();
     let mut add = |status, description: &str| {
@@ -128,16 +130,23 @@ pub(super) fn error_descriptions(policy: &Policy) -> BTreeMap<u16, String> {
     };
 
     add(400, &describe_bad_request(policy));
-    add(413, TOO_LARGE);
+    add(
+        413,
+        &format!("The body is too large (request-too-large). {NOT_EXECUTED}"),
+    );
     add(502, BAD_GATEWAY);
-    add(503, UNAVAILABLE);
-    add(504, TIMEOUT);
+    add(503, &format!("{NOT_EXECUTED} {retry} after Retry-After."));
+    add(504, &format!("{TIMEOUT} {retry}."));
     add(policy.conflict_status.as_u16(), &describe_conflict(policy));
     add(policy.mismatch_status.as_u16(), REUSED);
 
     let scope = &policy.scope;
     if scope.forward_auth.is_some() || scope.requires_jwt() || policy.replay.authorize.is_some() {
-        add(401, UNAUTHENTICATED);
+        let cause = "The caller is not logged in (caller-unknown).";
+        add(
+            401,
+            &format!("{cause} {NOT_EXECUTED} {retry} after logging in."),
+        );
     }
 
     if cancel::check_route(policy).is_ok() {

@@ -21,7 +21,10 @@ use oncegate_core::idempotency::{
     shadow::{FirstOutcome, ShadowDecision},
 };
 
-use crate::{answer::ProblemType, proxy::reply::problem::Problem};
+use crate::{
+    answer::ProblemType,
+    proxy::reply::problem::{Problem, detail::ClientKey},
+};
 
 /// How many different pairs of statuses, such as `201 -> 409`, are counted for duplicates. The
 /// upstream chooses the statuses, so their number needs a limit. Further pairs count as `other`.
@@ -65,7 +68,8 @@ impl ShadowStats {
             ShadowDecision::Replay { .. } => self.would_replay += 1,
             ShadowDecision::Block => self.would_block += 1,
             ShadowDecision::Reject(rejection) => {
-                let problem = Problem::rejection(rejection, policy, &HeaderMap::new());
+                let problem =
+                    Problem::rejection(rejection, policy, &HeaderMap::new(), ClientKey::Absent);
                 *self.would_reject.entry(problem.kind).or_default() += 1;
             }
         }

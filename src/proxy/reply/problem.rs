@@ -3,6 +3,8 @@
 //! API clients read these texts. Each `detail` should state the cause, whether the request was
 //! executed, and whether to retry, in at most three sentences. It must never include stored data or
 //! another caller's data. Advice for the operator belongs in `docs/troubleshooting.md`.
+//!
+//! `detail::not_executed` builds the text for a request that was refused, but may be a retry.
 
 pub(crate) mod cause;
 pub(crate) mod detail;
@@ -13,11 +15,13 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
 use oncegate_core::idempotency::{
     HeaderList, Overload, Policy, RecordId, Rejection, TokenRejection, WallMillis,
-    policy::{KeyRules, OnUnknown},
+    identity::key::KeyError,
+    policy::OnUnknown,
     protocol::rejection::{SdkError, retry_after},
 };
 use serde_json::{Map, Value, json};
 
+use self::detail::ClientKey;
 use super::error_page::{self, ProblemFormat};
 use crate::{
     answer::{IdempotencyStatus, ProblemType},
@@ -76,8 +80,8 @@ const ALLOWED_METHODS: &str = "GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS";
 const CHALLENGE: &str = "Bearer realm=\"oncegate\"";
 
 pub(crate) fn rejection_status(rejection: &Rejection, policy: &Policy) -> StatusCode {
-    // The request's headers affect only the problem's `detail`.
-    Problem::rejection(rejection, policy, &HeaderMap::new()).status
+    // The request's headers and key affect only the problem's `detail`.
+    Problem::rejection(rejection, policy, &HeaderMap::new(), ClientKey::Absent).status
 }
 
 impl Problem {
@@ -182,26 +186,31 @@ impl Problem {
         }
     }
 
-    pub(crate) fn rejection(rejection: &Rejection, policy: &Policy, headers: &HeaderMap) -> Self {
+    pub(crate) fn rejection(
+        rejection: &Rejection,
+        policy: &Policy,
+        headers: &HeaderMap,
+        key: ClientKey,
+    ) -> Self {
         let problem = match rejection {
             Rejection::KeyMissing => {
                 Self::new(ProblemType::KeyMissing, detail::key_missing(policy))
             }
-            Rejection::KeyInvalid(error) => {
-                Self::new(ProblemType::KeyInvalid, detail::key_invalid(policy, *error))
-            }
+            Rejection::KeyInvalid(error) => Self::key_invalid(policy, *error),
             Rejection::CallerUnknown => {
-                let detail = detail::caller_unknown(policy, headers);
+                let detail = detail::caller_unknown(policy, headers, key);
                 Self::new(ProblemType::CallerUnknown, detail)
             }
-            Rejection::SplitCookie => Self::new(ProblemType::CallerUnknown, detail::SPLIT_COOKIE),
-            Rejection::CallerUnverified(reason) => Self::unauthenticated(*reason, policy),
+            Rejection::SplitCookie => {
+                Self::new(ProblemType::CallerUnknown, detail::split_cookie(key))
+            }
+            Rejection::CallerUnverified(reason) => Self::unauthenticated(*reason, policy, key),
             Rejection::IdentityUnavailable(_) => {
-                let detail = detail::identity_unavailable(policy);
-                Self::unavailable(ProblemType::IdentityUnavailable, detail)
+                let cause = detail::identity_unavailable(policy);
+                Self::unavailable(ProblemType::IdentityUnavailable, cause, key)
             }
             Rejection::CallerChanged => {
-                let detail = detail::caller_changed(policy, headers);
+                let detail = detail::caller_changed(policy, headers, key);
                 Self::new(ProblemType::CallerChanged, detail)
                     .with_status(policy.conflict_status)
                     .with_idempotency_status(IdempotencyStatus::Mismatch)
@@ -210,13 +219,13 @@ impl Problem {
                 Self::request_invalid(detail::invalid_request(*reason))
             }
             Rejection::RequestTimeout => {
-                Self::new(ProblemType::RequestTimeout, detail::REQUEST_TIMEOUT)
+                Self::retryable(ProblemType::RequestTimeout, detail::REQUEST_TIMEOUT, key)
             }
             Rejection::RequestTooLarge { limit } => {
-                let detail = detail::request_too_large(*limit);
+                let detail = detail::request_too_large(*limit, key);
                 Self::new(ProblemType::RequestTooLarge, detail)
             }
-            Rejection::KeyReused => Self::new(ProblemType::KeyReused, detail::KEY_REUSED)
+            Rejection::KeyReused => Self::key_reused(key)
                 .with_status(policy.mismatch_status)
                 .with_idempotency_status(IdempotencyStatus::Mismatch),
             Rejection::InProgress { started_at } => {
@@ -227,14 +236,14 @@ impl Problem {
                     .with_retry_after(retry_after(running_time, &policy.key))
             }
             Rejection::OutcomeUnknown { since } => {
-                Self::outcome_unknown(&policy.unknown, &policy.key, *since)
+                Self::outcome_unknown(&policy.unknown, key, *since)
                     .with_status(policy.conflict_status)
             }
             Rejection::WindowEnded => Self::new(ProblemType::OutcomeUnknown, detail::WINDOW_ENDED)
                 .with_status(policy.conflict_status)
                 .with_idempotency_status(IdempotencyStatus::Unknown),
             Rejection::ResponseNotStored { original_status } => {
-                let detail = detail::response_not_stored(policy);
+                let detail = detail::response_not_stored(policy, key);
                 let member = original_status.map(|status| json!(status.as_u16()));
                 Self::new(ProblemType::ResponseNotStored, detail)
                     .with_status(policy.conflict_status)
@@ -243,21 +252,24 @@ impl Problem {
             }
             Rejection::Cancelled => Self::cancelled(),
             Rejection::CancelUnsupported(reason) => {
-                let detail = detail::cancel_unsupported(*reason);
+                let detail = detail::cancel_unsupported(*reason, key);
                 Self::new(ProblemType::CancelUnsupported, detail)
             }
             Rejection::StoreUnavailable
             | Rejection::TooManyConflicts
-            | Rejection::RecordDisappeared => {
-                Self::unavailable(ProblemType::StoreUnavailable, detail::STORE_UNAVAILABLE)
-            }
+            | Rejection::RecordDisappeared => Self::unavailable(
+                ProblemType::StoreUnavailable,
+                detail::STORE_UNAVAILABLE,
+                key,
+            ),
             Rejection::UpstreamUnreachable => Self::unavailable(
                 ProblemType::UpstreamUnreachable,
                 detail::UPSTREAM_UNREACHABLE,
+                key,
             ),
-            Rejection::Overloaded(overload) => Self::overloaded(*overload),
+            Rejection::Overloaded(overload) => Self::overloaded(*overload, key),
             Rejection::Draining => {
-                Self::unavailable(ProblemType::Draining, detail::DRAINING).closing_connection()
+                Self::unavailable(ProblemType::Draining, detail::DRAINING, key).closing_connection()
             }
         };
 
@@ -270,7 +282,7 @@ impl Problem {
     /// Returns the 409 for a retry of an operation whose outcome is unknown.
     pub(crate) fn outcome_unknown(
         on_unknown: &OnUnknown,
-        key: &KeyRules,
+        key: ClientKey,
         since: Option<WallMillis>,
     ) -> Self {
         let detail = detail::outcome_unknown(on_unknown, key, since);
@@ -287,10 +299,10 @@ impl Problem {
     }
 
     /// Returns the 401 for a user whom the upstream has reported as logged out.
-    pub(crate) fn logged_out(cors_headers: HeaderList) -> Self {
+    pub(crate) fn logged_out(cors_headers: HeaderList, key: ClientKey) -> Self {
         let problem = Self {
             headers: cors_headers,
-            ..Self::new(ProblemType::CallerUnknown, detail::LOGGED_OUT)
+            ..Self::new(ProblemType::CallerUnknown, detail::logged_out(key))
         };
 
         problem
@@ -304,12 +316,36 @@ impl Problem {
             .with_cause(Fault::InvalidRequest.because(description))
     }
 
-    fn unavailable(kind: ProblemType, detail: impl Into<Cow<'static, str>>) -> Self {
-        Self::new(kind, detail).with_retry_after(1)
+    fn key_invalid(policy: &Policy, error: KeyError) -> Self {
+        let kind = ProblemType::KeyInvalid;
+        match detail::unreadable_request(policy, error) {
+            Some(detail) => Self::new(kind, detail).with_title("Request unreadable"),
+            None => Self::new(kind, detail::key_invalid(policy, error)),
+        }
     }
 
-    fn overloaded(overload: Overload) -> Self {
-        let problem = Self::unavailable(ProblemType::Overloaded, detail::overloaded(overload));
+    fn key_reused(key: ClientKey) -> Self {
+        let kind = ProblemType::KeyReused;
+        match key {
+            ClientKey::Present => Self::new(kind, detail::KEY_REUSED),
+            ClientKey::Absent => {
+                Self::new(kind, detail::REQUEST_DIFFERS).with_title("Request differs")
+            }
+        }
+    }
+
+    /// Returns a problem for a request that was not executed, and that can be retried unchanged.
+    /// `cause` is a sentence without its full stop.
+    pub(crate) fn retryable(kind: ProblemType, cause: &str, key: ClientKey) -> Self {
+        Self::new(kind, detail::not_executed(cause, "Retry it unchanged", key))
+    }
+
+    fn unavailable(kind: ProblemType, cause: &str, key: ClientKey) -> Self {
+        Self::retryable(kind, cause, key).with_retry_after(1)
+    }
+
+    fn overloaded(overload: Overload, key: ClientKey) -> Self {
+        let problem = Self::unavailable(ProblemType::Overloaded, detail::overloaded(overload), key);
 
         // Memory is short, and reading the rest of the body would keep a read buffer allocated.
         if overload == Overload::BodyMemory {
@@ -320,21 +356,19 @@ impl Problem {
 
     /// Returns a 401 for a missing or invalid Bearer token on a route with a `jwt:` scope (RFC 6750
     /// §3).
-    fn unauthenticated(reason: TokenRejection, policy: &Policy) -> Self {
+    fn unauthenticated(reason: TokenRejection, policy: &Policy, key: ClientKey) -> Self {
         let description = detail::invalid_token_with_claims(reason, policy);
 
         // A request without a token gets no error code (RFC 6750 §3.1).
         let mut challenge = CHALLENGE.to_owned();
         if reason != TokenRejection::Missing {
             // This text is fixed, because a claim's name may not be valid in the header.
-            let description = detail::invalid_token(reason);
+            let description = detail::invalid_token_with_claims(reason, policy);
             challenge += &format!(", error=\"invalid_token\", error_description=\"{description}\"");
         }
 
-        let detail = format!(
-            "Requests with an idempotency key require a valid Bearer token: {description}. This \
-             request was not executed."
-        );
+        let cause = format!("This request requires a valid Bearer token: {description}");
+        let detail = detail::not_executed(&cause, "Retry with a valid token", key);
         Self::new(ProblemType::CallerUnknown, detail)
             .with_status(StatusCode::UNAUTHORIZED)
             .with_header(header::WWW_AUTHENTICATE, challenge)
@@ -408,40 +442,54 @@ impl Problem {
 }
 
 #[cfg(test)]
-mod tests {
+pub(in crate::proxy) mod tests {
     use oncegate_core::idempotency::{
-        IdentityFailure, InvalidRequest, identity::key::KeyError, policy::KeySource,
-        protocol::rejection::CancelRejection, samples,
+        IdentityFailure, InvalidRequest, protocol::rejection::CancelRejection, samples,
     };
 
     use super::*;
 
-    fn rejections() -> Vec<Rejection> {
+    pub(in crate::proxy) fn rejections() -> Vec<Rejection> {
         let started_at = WallMillis::default();
 
         vec![
             Rejection::KeyMissing,
             Rejection::KeyInvalid(KeyError::Empty),
+            Rejection::KeyInvalid(KeyError::NotNormalized),
             Rejection::CallerUnknown,
             Rejection::SplitCookie,
             Rejection::CallerUnverified(TokenRejection::Missing),
             Rejection::IdentityUnavailable(IdentityFailure::NoKeys),
             Rejection::CallerChanged,
+            Rejection::RequestInvalid(InvalidRequest::HopByHopAbuse),
+            Rejection::RequestInvalid(InvalidRequest::AmbiguousCredential),
+            Rejection::RequestInvalid(InvalidRequest::MethodOverride),
             Rejection::RequestInvalid(InvalidRequest::Grpc),
+            Rejection::RequestInvalid(InvalidRequest::BodyBroken),
             Rejection::RequestTimeout,
             Rejection::RequestTooLarge { limit: 1 },
             Rejection::KeyReused,
             Rejection::InProgress { started_at },
             Rejection::OutcomeUnknown { since: None },
+            Rejection::OutcomeUnknown {
+                since: Some(started_at),
+            },
+            Rejection::WindowEnded,
             Rejection::ResponseNotStored {
                 original_status: None,
             },
             Rejection::Cancelled,
             Rejection::CancelUnsupported(CancelRejection::NoKey),
+            Rejection::CancelUnsupported(CancelRejection::Shadow),
             Rejection::StoreUnavailable,
             Rejection::TooManyConflicts,
             Rejection::RecordDisappeared,
+            Rejection::Overloaded(Overload::BodyMemory),
+            Rejection::Overloaded(Overload::UpstreamConnections),
             Rejection::Overloaded(Overload::Executions),
+            Rejection::Overloaded(Overload::NewKeys),
+            Rejection::Overloaded(Overload::StoreSpace),
+            Rejection::Overloaded(Overload::StaleClaims),
             Rejection::UpstreamUnreachable,
             Rejection::Draining,
         ]
@@ -452,7 +500,12 @@ mod tests {
     #[test]
     fn label_of_each_rejection_is_its_problem_type() {
         for rejection in rejections() {
-            let problem = Problem::rejection(&rejection, &samples::policy(), &HeaderMap::new());
+            let problem = Problem::rejection(
+                &rejection,
+                &samples::policy(),
+                &HeaderMap::new(),
+                ClientKey::Present,
+            );
 
             let problem_type: &str = problem.kind.into();
             assert_eq!(rejection.label(), problem_type);
@@ -462,29 +515,15 @@ mod tests {
     #[test]
     fn probing_route_without_keys_speaks_of_an_identical_request() {
         let on_unknown = OnUnknown::Probe(samples::probe_plan(None));
-        let key = KeyRules {
-            sources: vec![KeySource::RequestHash],
-            ..KeyRules::default()
-        };
+        let key = ClientKey::Absent;
 
         for text in [
-            detail::retry_behavior(&on_unknown, &key),
-            detail::outcome_unknown(&on_unknown, &key, Some(WallMillis(0))),
-            detail::outcome_unknown(&on_unknown, &key, None),
+            detail::retry_behavior(&on_unknown, key),
+            detail::outcome_unknown(&on_unknown, key, Some(WallMillis(0))),
+            detail::outcome_unknown(&on_unknown, key, None),
         ] {
             assert!(text.contains("identical request"), "{text}");
             assert!(!text.contains("key"), "{text}");
-        }
-    }
-
-    #[test]
-    fn detail_speaks_to_the_client_in_at_most_three_sentences() {
-        for rejection in rejections() {
-            let problem = Problem::rejection(&rejection, &samples::policy(), &HeaderMap::new());
-
-            let detail = problem.detail;
-            assert!(detail.split(". ").count() <= 3, "{detail}");
-            assert!(!detail.contains("operator"), "{detail}");
         }
     }
 }

@@ -26,7 +26,7 @@ use crate::{
         access_log::Timings,
         body::Body,
         error::ProxyError,
-        reply::{self, Reply, Trailers},
+        reply::{self, Reply, Trailers, problem::detail::ClientKey},
     },
     runtime::memory_budget::with_guard,
     telemetry::metrics,
@@ -161,7 +161,9 @@ impl Execution {
             }
             Ok(Executed::StaleLease | Executed::NotAccepted) => {}
             Err(error) => {
-                let problem = error.to_problem(&self.route.policy, &self.inbound.parts.headers);
+                // The key affects only the text, which nobody reads.
+                let headers = &self.inbound.parts.headers;
+                let problem = error.to_problem(&self.route.policy, headers, ClientKey::Absent);
                 observations.record_undelivered_problem(&problem);
             }
         }

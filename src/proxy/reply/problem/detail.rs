@@ -8,7 +8,7 @@ use oncegate_core::idempotency::{
         caller::{compared_headers, is_credential_header},
         key::KeyError,
     },
-    policy::{Anonymous, KeyRules, OnUnknown, ScopeSource},
+    policy::{Anonymous, OnUnknown, ScopeSource},
     protocol::rejection::CancelRejection,
 };
 
@@ -19,19 +19,56 @@ pub(super) const UNSUPPORTED_CODING: &str = "The only supported Transfer-Encodin
 pub(super) const LOOP_DETECTED: &str = "The request has already passed through this proxy. The \
      proxy's upstream is misconfigured and routes back to it.";
 
-pub(super) const REQUEST_TIMEOUT: &str = "The request body was not received in time. This request \
-     was not executed; retry it unchanged.";
+/// Whether the client has sent an idempotency key. Only then may a text speak of one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ClientKey {
+    Present,
+    /// The request is unprotected, or identified by its hash. Or its key may be in a body that has
+    /// not been read, so the advice must be safe with a key too.
+    Absent,
+}
 
-const ANONYMOUS_WITH_COOKIE: &str = "An anonymous request with an idempotency key cannot have \
-     cookies, because one could be a user's session. This request was not executed; resend it \
-     without cookies, and with the same key.";
+/// The remedy if an unchanged retry would be refused again.
+const CHECK_RESULT: &str = "Check the result through the API before sending it again";
 
-pub(super) const SPLIT_COOKIE: &str = "The cookie that should identify the caller has been split \
-     into chunks, and its own value is the same for many users. This request was not executed.";
+/// Builds the text for a request that was not executed. `cause` and `remedy` are sentences without
+/// their full stop.
+///
+/// Any such request may be a retry, and many SDKs show only the last error. An application that
+/// took that error for the result of the operation would start it again.
+pub(super) fn not_executed(cause: &str, remedy: &str, key: ClientKey) -> String {
+    let keep_key = match key {
+        ClientKey::Present => ", and keep the same idempotency key",
+        ClientKey::Absent => "",
+    };
+    format!(
+        "{cause}. This request was not executed, but an earlier attempt may have been. \
+         {remedy}{keep_key}."
+    )
+}
 
-pub(super) const LOGGED_OUT: &str = "The upstream server reports that the caller is not logged \
-     in. This request was not executed, but an earlier one may have been. Log in and retry with \
-     the same idempotency key.";
+pub(super) const REQUEST_TIMEOUT: &str = "The request body was not received in time";
+
+pub(super) const STORE_UNAVAILABLE: &str = "The idempotency store is unavailable";
+
+pub(super) const UPSTREAM_UNREACHABLE: &str = "The upstream server could not be reached";
+
+pub(super) const DRAINING: &str = "The proxy is shutting down";
+
+pub(super) fn split_cookie(key: ClientKey) -> String {
+    let cause = "The cookie that should identify the caller has been split into chunks, and its \
+                 own value is the same for many users";
+    not_executed(cause, CHECK_RESULT, key)
+}
+
+pub(super) fn logged_out(key: ClientKey) -> String {
+    let cause = "The upstream server reports that the caller is not logged in";
+    not_executed(cause, "Log in and retry", key)
+}
+
+pub(super) const REQUEST_DIFFERS: &str = "A similar request may have been executed, but it differs \
+     from this one, so its response cannot be replayed. Check the result through the API before \
+     sending this request again.";
 
 pub(super) const KEY_REUSED: &str = "This idempotency key was already used for a request that may \
      have been executed, and that differs in its method, host, path, query or body, or in a header \
@@ -49,27 +86,16 @@ pub(super) const WINDOW_ENDED: &str = "An earlier, identical request may have be
 pub(super) const CANCELLED: &str = "The operation with this idempotency key was cancelled. It was \
      not executed, and a retry will not execute it. Use a new key to start the operation again.";
 
-pub(super) const STORE_UNAVAILABLE: &str = "The idempotency store is unavailable. This request was \
-     not executed; retry it unchanged.";
-
-pub(super) const UPSTREAM_UNREACHABLE: &str = "The upstream server could not be reached. This \
-    request was not executed; retry it unchanged.";
-
-pub(super) const DRAINING: &str = "The proxy is shutting down. This request was not executed; \
-     retry it unchanged.";
-
-pub(super) fn request_too_large(limit: u64) -> String {
-    format!(
-        "The request body exceeds the limit of {limit} bytes for this endpoint \
-         (max_request_body). This request was not executed."
-    )
+pub(super) fn request_too_large(limit: u64, key: ClientKey) -> String {
+    let cause = format!(
+        "The request body exceeds the limit of {limit} bytes for this endpoint (max_request_body)"
+    );
+    not_executed(&cause, CHECK_RESULT, key)
 }
 
-pub(super) fn cancel_unsupported(reason: CancelRejection) -> String {
-    format!(
-        "The operation cannot be cancelled: {reason}. This request was not executed, but an \
-         earlier one may have been, or may still be."
-    )
+pub(super) fn cancel_unsupported(reason: CancelRejection, key: ClientKey) -> String {
+    let cause = format!("The operation cannot be cancelled, and may still be executed: {reason}");
+    not_executed(&cause, CHECK_RESULT, key)
 }
 
 pub(super) fn key_missing(policy: &Policy) -> String {
@@ -93,14 +119,19 @@ fn key_location(policy: &Policy) -> String {
     policy.key.describe(describe)
 }
 
-pub(super) fn key_invalid(policy: &Policy, error: KeyError) -> String {
-    if error == KeyError::NotNormalized {
-        return format!(
-            "No idempotency key can be derived: {error}. Send an uncompressed body in the expected \
-             format."
-        );
-    }
+/// Describes a `key-invalid` that is about the request's content, and not about a client's key.
+/// Returns `None` for any other.
+pub(super) fn unreadable_request(policy: &Policy, error: KeyError) -> Option<String> {
+    let is_about_hash = error == KeyError::NotNormalized || policy.key.has_only_request_hash();
+    is_about_hash.then(|| {
+        format!(
+            "The request cannot be compared with earlier ones: {error}. Send an uncompressed body \
+             in the expected format."
+        )
+    })
+}
 
+pub(super) fn key_invalid(policy: &Policy, error: KeyError) -> String {
     let location = key_location(policy);
     if error == KeyError::Pattern
         && let Some(pattern) = &policy.key.pattern
@@ -115,8 +146,8 @@ pub(super) fn key_invalid(policy: &Policy, error: KeyError) -> String {
 }
 
 /// Describes how the route handles a retry after an unknown outcome.
-pub(crate) fn retry_behavior(on_unknown: &OnUnknown, key: &KeyRules) -> &'static str {
-    if key.has_only_request_hash() {
+pub(crate) fn retry_behavior(on_unknown: &OnUnknown, key: ClientKey) -> &'static str {
+    if key == ClientKey::Absent {
         return match on_unknown {
             OnUnknown::Hold => {
                 "An identical request is refused only for a time, so check the result through the \
@@ -143,10 +174,10 @@ pub(crate) fn retry_behavior(on_unknown: &OnUnknown, key: &KeyRules) -> &'static
 /// is unreadable, in which case no probe can resolve it.
 pub(super) fn outcome_unknown(
     on_unknown: &OnUnknown,
-    key: &KeyRules,
+    key: ClientKey,
     since: Option<WallMillis>,
 ) -> &'static str {
-    if key.has_only_request_hash() {
+    if key == ClientKey::Absent {
         return match (on_unknown, since) {
             (OnUnknown::Probe(_), Some(_)) => {
                 "An earlier, identical request may or may not have been executed, and the upstream \
@@ -181,8 +212,8 @@ pub(super) fn outcome_unknown(
 
 /// With `replay.echo`, a replay must repeat a value of the retry, such as a JSON-RPC `id`. The text
 /// then names that field, because failing to insert the value causes this problem too.
-pub(super) fn response_not_stored(policy: &Policy) -> String {
-    if policy.key.has_only_request_hash() {
+pub(super) fn response_not_stored(policy: &Policy, key: ClientKey) -> String {
+    if key == ClientKey::Absent {
         return "An earlier, identical request was executed, but its response was not stored. This \
                 request was not executed, but it is refused only for a time. Check the result \
                 through the API before sending it again."
@@ -204,11 +235,13 @@ pub(super) fn response_not_stored(policy: &Policy) -> String {
 }
 
 /// Names the credentials that `scope` expects, and those in `headers` that it does not.
-pub(super) fn caller_unknown(policy: &Policy, headers: &HeaderMap) -> String {
+pub(super) fn caller_unknown(policy: &Policy, headers: &HeaderMap, key: ClientKey) -> String {
     // This may be the retry of an anonymous request whose response has set a cookie. With a
     // credential, it would have another caller and execute again.
     if policy.scope.anonymous == Anonymous::Share && headers.contains_key(header::COOKIE) {
-        return ANONYMOUS_WITH_COOKIE.to_owned();
+        let cause = "An anonymous request to this endpoint cannot have cookies, because one could \
+                     be a user's session";
+        return not_executed(cause, "Resend it without cookies", key);
     }
 
     let sources = &policy.scope.sources;
@@ -229,29 +262,48 @@ pub(super) fn caller_unknown(policy: &Policy, headers: &HeaderMap) -> String {
 
     let is_cookie = |source: &ScopeSource| matches!(source, ScopeSource::Cookie(_));
     let remedy = if sources.iter().any(is_cookie) {
-        "Sign in or start a session, and send its cookie."
+        "Sign in or start a session to get its cookie"
     } else {
         "Send your own credential in one of them, or, if the API identifies you in another way, \
-         have that header or cookie listed in oncegate's `scope` setting."
+         have that header or cookie listed in oncegate's `scope` setting"
     };
 
-    format!(
-        "Idempotency keys are tracked per caller, but this request has none of the credentials \
-         that identify one: {}{instead}. {remedy} This request was not executed.",
+    let cause = format!(
+        "Operations are tracked per caller, but this request has none of the credentials that \
+         identify one: {}{instead}",
         expected.join(", ")
-    )
+    );
+    not_executed(&cause, remedy, key)
 }
 
-/// Names all of the request's `headers` that may have changed. The record holds only a hash, so it
-/// does not show which one did.
-pub(super) fn caller_changed(policy: &Policy, headers: &HeaderMap) -> String {
-    let describe = |name: &HeaderName| match policy.scope.field_for_header(name) {
+/// Names all of the request's `headers`, and the fields of its body, that may have changed. The
+/// record holds only a hash, so it does not show which one did.
+pub(super) fn caller_changed(policy: &Policy, headers: &HeaderMap, key: ClientKey) -> String {
+    let scope = &policy.scope;
+
+    let subject = match key {
+        ClientKey::Present => "This idempotency key was first used with",
+        ClientKey::Absent if scope.caller_headers.compares_cookies => {
+            "An identical request was first sent with different cookies, with"
+        }
+        ClientKey::Absent => "An identical request was first sent with",
+    };
+
+    let fields = scope.sources.iter().filter_map(ScopeSource::as_body_field);
+    let fields: Vec<String> = fields.map(ToString::to_string).collect();
+    let credential = if fields.is_empty() {
+        "credential".to_owned()
+    } else {
+        format!("credential (such as {} in the body)", fields.join(" or "))
+    };
+
+    let describe = |name: &HeaderName| match scope.field_for_header(name) {
         Some(field) => format!("{name} or {field}"),
         None => name.to_string(),
     };
-    let compared = compared_headers(&policy.scope, headers);
+    let compared = compared_headers(scope, headers);
     let names: Vec<String> = compared.into_iter().map(describe).collect();
-    let cause = if names.is_empty() {
+    let other_headers = if names.is_empty() {
         "a tenant or credential header that this request lacks".to_owned()
     } else {
         format!(
@@ -260,28 +312,18 @@ pub(super) fn caller_changed(policy: &Policy, headers: &HeaderMap) -> String {
         )
     };
 
-    let cookies = if policy.scope.caller_headers.compares_cookies {
-        "different cookies (if it has no key), "
-    } else {
-        ""
-    };
-
-    format!(
-        "This idempotency key was first used with {cookies}a different credential, user or \
-         session, or with {cause}. This request was not executed, but the first one may have been. \
-         Retry with the original headers, or check the result through the API before using a new \
-         key."
-    )
+    let cause =
+        format!("{subject} a different {credential}, user or session, or with {other_headers}");
+    let remedy = "Check the result through the API, or retry as the original caller";
+    not_executed(&cause, remedy, key)
 }
 
-pub(super) fn identity_unavailable(policy: &Policy) -> String {
-    let cause = if policy.scope.forward_auth.is_some() {
+pub(super) fn identity_unavailable(policy: &Policy) -> &'static str {
+    if policy.scope.forward_auth.is_some() {
         "The caller's identity could not be obtained from the upstream server (`forward_auth`)"
     } else {
-        "The Bearer token cannot be verified because the issuer's signing keys are unavailable"
-    };
-
-    format!("{cause}. This request was not executed; retry it unchanged.")
+        "The Bearer token cannot be verified because the issuer's JWKS is unavailable"
+    }
 }
 
 pub(super) fn invalid_token(reason: TokenRejection) -> &'static str {
@@ -308,18 +350,18 @@ pub(super) fn invalid_token_with_claims(reason: TokenRejection, policy: &Policy)
 pub(super) fn invalid_request(reason: InvalidRequest) -> &'static str {
     match reason {
         InvalidRequest::HopByHopAbuse => {
-            "Connection must not list an end-to-end header such as Host, Content-Type, credentials \
-             or the key, or exceed 256 bytes"
+            "Connection must not list an end-to-end header such as Host, Content-Type or \
+             credentials, or exceed 256 bytes"
         }
         InvalidRequest::AmbiguousCredential | InvalidRequest::RepeatedCookie => {
             "a credential that identifies the caller appears more than once or is not text"
         }
         InvalidRequest::BodyCredential(error) => error.description(),
         InvalidRequest::MethodOverride => {
-            "a method override cannot be used for an operation that requires an idempotency key"
+            "a method override cannot be used for an operation that requires idempotency"
         }
         InvalidRequest::Grpc => {
-            "this operation requires an idempotency key, which is not supported for gRPC"
+            "this operation requires idempotency, which is not supported for gRPC"
         }
         InvalidRequest::BodyBroken => "the body is truncated or its framing is malformed",
         InvalidRequest::Http(description) => description,
@@ -329,28 +371,14 @@ pub(super) fn invalid_request(reason: InvalidRequest) -> &'static str {
 pub(super) fn overloaded(overload: Overload) -> &'static str {
     match overload {
         Overload::BodyMemory => {
-            "The proxy has reached its memory limit for request and response bodies. This request \
-             was not executed; retry it unchanged."
+            "The proxy has reached its memory limit for request and response bodies"
         }
-        Overload::UpstreamConnections => {
-            "All connections to the upstream server are in use. This request was not executed; \
-             retry it unchanged."
-        }
-        Overload::Executions => {
-            "Too many requests to this endpoint are in progress. This request was not executed; \
-             retry it unchanged."
-        }
-        Overload::NewKeys => {
-            "Too many new idempotency keys were sent in a short time. This request was not \
-             executed; retry with the same key."
-        }
-        Overload::StoreSpace => {
-            "The idempotency store is too full to accept this kind of request. This request \
-             was not executed; retry it unchanged."
-        }
+        Overload::UpstreamConnections => "All connections to the upstream server are in use",
+        Overload::Executions => "Too many requests to this endpoint are in progress",
+        Overload::NewKeys => "Too many new operations were started in a short time",
+        Overload::StoreSpace => "The idempotency store is too full to accept this kind of request",
         Overload::StaleClaims => {
-            "The proxy is overloaded and could not forward the request in time. This request was \
-             not executed; retry it unchanged."
+            "The proxy is overloaded and could not forward the request in time"
         }
     }
 }

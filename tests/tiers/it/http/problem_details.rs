@@ -332,3 +332,84 @@ fn retry_to_another_port_is_told_that_the_host_is_compared() {
     assert!(text.contains("method, host, path, query or body"), "{text}");
     assert_eq!(upstream.executions("k"), 1);
 }
+
+fn detail_of(response: &Response) -> String {
+    response.json()["detail"].as_str().unwrap().to_owned()
+}
+
+#[test]
+fn refused_retry_is_told_that_an_earlier_attempt_may_have_been_executed() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream)
+        .defaults("max_request_body = '1KiB'")
+        .start();
+    upstream.stop();
+
+    for (request, status) in [
+        (Req::pay("k"), 502),
+        (Req::pay("k").body([b'x'; 2000]), 413),
+        (Req::post("/pay").key("k"), 400),
+    ] {
+        let response = proxy.send(&request);
+
+        let detail = detail_of(&response);
+        assert_eq!(response.status, status, "{detail}");
+        assert!(detail.contains("earlier attempt may have been"), "{detail}");
+        assert!(detail.contains("keep the same idempotency key"), "{detail}");
+    }
+}
+
+#[test]
+fn only_a_request_with_a_key_hears_of_one_on_a_route_that_takes_both() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        let is_logged_out = exchange.request.target == "/me?user=out";
+        match exchange.request.target.split('?').next() {
+            Some("/me") if is_logged_out => exchange.respond(302, &[("Location", "/login")], b""),
+            Some("/me") => exchange.respond(200, &[("X-User", "7")], b""),
+            _ => exchange.close(),
+        }
+    }));
+    let route = |user: &str| {
+        format!(
+            "name = '{user}'\npath = '/{user}'\nscope = ['forward-auth']\n\
+             key.sources = ['header:Idempotency-Key', 'request-hash']\n\
+             forward_auth = {{ request = 'GET /me?user={user}', identity = 'header:X-User' }}"
+        )
+    };
+    let proxy = Proxy::builder(&upstream)
+        .route(&route("in"))
+        .route(&route("out"))
+        .start();
+
+    for (path, status) in [("/out", 401), ("/in", 502), ("/in", 409)] {
+        let request = || Req::post(path).auth("a").body("order");
+
+        for (request, has_key) in [(request(), false), (request().key("k"), true)] {
+            let response = proxy.send(&request);
+
+            let detail = detail_of(&response);
+            assert_eq!(response.status, status, "{detail}");
+            assert_eq!(detail.contains("key"), has_key, "{detail}");
+        }
+    }
+}
+
+#[test]
+fn retry_with_another_credential_in_the_body_is_told_the_field() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream)
+        .route("name = 'pay'\npath = '/pay'\nscope = ['json:/token']\nkey.uniqueness = 'global'")
+        .start();
+    let send_with = |token: &str| {
+        let request = Req::post("/pay").key("k");
+        proxy.send(&request.body(format!(r#"{{"token": "{token}"}}"#)))
+    };
+
+    send_with("first").assert_executed(201);
+    let retry = send_with("second");
+
+    let detail = detail_of(retry.assert_problem(409, "caller-changed", "mismatch"));
+    assert!(detail.contains("json:/token in the body"), "{detail}");
+    assert!(!detail.contains("original headers"), "{detail}");
+    assert_eq!(upstream.executions("k"), 1);
+}

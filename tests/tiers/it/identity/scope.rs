@@ -154,8 +154,8 @@ fn anonymous_share_rejects_requests_with_cookies() {
 fn visitor_is_not_told_to_add_a_cookie_that_the_scope_lists() {
     let upstream = Upstream::payments();
     for (anonymous, remedy) in [
-        ("reject", "cookie:session. Sign in"),
-        ("share", "resend it without cookies"),
+        ("reject", "Sign in or start a session"),
+        ("share", "Resend it without cookies"),
     ] {
         let proxy = Proxy::builder(&upstream)
             .defaults("scope = ['cookie:session']")
@@ -285,7 +285,7 @@ fn anonymous_retry_that_returns_a_cookie_is_told_to_omit_it() {
     let text = response
         .assert_problem(400, "caller-unknown", "not-executed")
         .text();
-    assert!(text.contains("resend it without cookies"), "{text}");
+    assert!(text.contains("Resend it without cookies"), "{text}");
     assert!(
         !text.contains("credential") && !text.contains("header:"),
         "{text}"
