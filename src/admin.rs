@@ -41,7 +41,7 @@ use oncegate_core::{
         protocol::operator::ResponseRule,
         record::{Record, RouteName},
     },
-    routes::{Route, RouteTable},
+    routes::{Expansions, Route, RouteTable},
 };
 use serde_json::{Value, json};
 use tokio::{
@@ -195,7 +195,10 @@ impl Admin {
         self.readiness_check
             .configure(has_protected_routes, verifier);
 
-        let route_descriptions: Vec<_> = routes.all().map(describe_route).collect();
+        let route_descriptions: Vec<_> = routes
+            .all()
+            .map(|route| describe_route(route, &routes.expansions))
+            .collect();
         let configuration = json!({
             "store": {
                 "kind": store.location.kind(),
@@ -265,7 +268,7 @@ impl Admin {
     }
 }
 
-fn describe_route(route: &Route) -> Value {
+fn describe_route(route: &Route, expansions: &Expansions) -> Value {
     let methods: Vec<_> = route
         .policy
         .methods
@@ -277,7 +280,7 @@ fn describe_route(route: &Route) -> Value {
         "name": route.name.to_string(),
         "mode": route.policy.mode.as_str(),
         "methods": methods,
-        "host": route.matcher.host.as_ref().map(ToString::to_string),
+        "host": route.matcher.host.as_ref().map(|host| expansions.conceal(&host.to_string())),
         "path": route.template(),
     })
 }

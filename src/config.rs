@@ -12,6 +12,7 @@ mod bare_variables;
 mod comma_list;
 mod de;
 mod diagnostic;
+mod expansions;
 mod file;
 mod interpolate;
 mod layers;
@@ -279,6 +280,7 @@ fn deserialize(
     sink: &mut Sink,
 ) -> Option<ConfigFile> {
     interpolate::interpolate(root, context, sink);
+    sink.expansions = expansions::find(root.get_ref(), sink);
     comma_list::expand(root.get_mut());
     structure::check(root, sink);
 

@@ -16,6 +16,7 @@
 //! a `%2F` in the path, and [`RouteTable::check_method_override`] a header such as
 //! `X-HTTP-Method-Override`.
 
+mod expansions;
 mod host;
 pub mod id_settings;
 mod keyless;
@@ -29,6 +30,7 @@ mod when;
 
 use std::{cell::OnceCell, cmp::Ordering, collections::HashSet, slice, sync::Arc};
 
+pub use expansions::{Expansion, Expansions};
 pub use host::HostPattern;
 use http::Method;
 pub use lost_protection::LostProtection;
@@ -56,6 +58,8 @@ pub struct RouteTable {
     /// The host and port sent upstream for a request without `Host`. Such a request is also matched
     /// against this value, so that a client cannot bypass a route by omitting `Host`.
     pub authority: String,
+    /// What `${…}` has put in the settings of the routes, and must not be printed.
+    pub expansions: Expansions,
 }
 
 /// The result of [`RouteTable::admit`].

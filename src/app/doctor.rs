@@ -80,6 +80,10 @@ pub(crate) async fn run_checks(settings: &Settings) -> CheckResults {
     findings.push(check_fd_limit(settings));
     findings.push(check_admin(settings));
 
+    for finding in &mut findings {
+        finding.message = settings.routes.expansions.conceal(&finding.message);
+    }
+
     CheckResults {
         findings,
         is_store_reachable,

@@ -96,7 +96,8 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     strip_untrusted_headers(&mut request.headers, trusted_headers, PeerTrust::Trusted);
 
     let explanation = explanation::explain(&loaded.settings, &request);
-    let explanation_exit = output::print(&explanation.text);
+    let explanation_exit =
+        output::print(&loaded.settings.routes.expansions.conceal(&explanation.text));
     if !args.probe {
         return Ok(explanation_exit);
     }

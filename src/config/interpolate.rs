@@ -11,6 +11,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use oncegate_core::routes::Expansion;
 use toml::{Spanned, de::DeValue};
 
 use super::{
@@ -42,10 +43,12 @@ pub(super) fn interpolate(
     match value.get_mut() {
         DeValue::String(text) if text.contains("${") => match expand(text, context) {
             Ok(expanded) => {
-                *text = expanded.text.into();
+                *text = expanded.whole.expanded.clone().into();
                 // Later diagnostics show the reference instead of the value, which may be a secret.
-                if let Some(reference) = expanded.first_reference {
-                    sink.expanded.insert(span, reference);
+                if let Some(reference) = expanded.references.first() {
+                    sink.expanded
+                        .insert(span.clone(), reference.written.clone());
+                    sink.interpolated.insert(span, expanded);
                 }
             }
             Err(failure) => reject_string(span, failure, sink),
@@ -145,17 +148,17 @@ impl Template {
         };
 
         match expand(&self.text, &context) {
-            Ok(expanded) => Ok(expanded.text),
+            Ok(expanded) => Ok(expanded.whole.expanded),
             Err(failure) => Err(failure.error),
         }
     }
 }
 
-struct Expanded {
-    text: String,
-    /// The first `${…}` reference, used in error messages. `None` if every `${` was escaped as
-    /// `$${`.
-    first_reference: Option<String>,
+/// A string whose references have been expanded.
+pub(super) struct Interpolated {
+    pub(super) whole: Expansion,
+    /// Each `${…}` reference and its value. It is empty if every `${` was escaped as `$${`.
+    pub(super) references: Vec<Expansion>,
 }
 
 #[derive(Debug)]
@@ -165,9 +168,10 @@ struct FailedReference {
     error: ParseError,
 }
 
-fn expand(text: &str, context: &Context<'_>) -> Result<Expanded, FailedReference> {
+fn expand(text: &str, context: &Context<'_>) -> Result<Interpolated, FailedReference> {
     let mut output = String::with_capacity(text.len());
-    let mut first_reference = None;
+    let mut written = String::with_capacity(text.len());
+    let mut references = Vec::new();
     let mut rest = text;
 
     while let Some((before, after_opening)) = rest.split_once("${") {
@@ -175,6 +179,8 @@ fn expand(text: &str, context: &Context<'_>) -> Result<Expanded, FailedReference
         if let Some(before_escape) = before.strip_suffix('$') {
             output.push_str(before_escape);
             output.push_str("${");
+            written.push_str(before);
+            written.push_str("${");
             rest = after_opening;
             continue;
         }
@@ -191,22 +197,24 @@ fn expand(text: &str, context: &Context<'_>) -> Result<Expanded, FailedReference
             error,
         })?;
 
-        output.push_str(before);
-        output.push_str(&value);
+        // The default value is left out, because it may be a secret.
+        let (name, _) = split_default(inner);
+        let reference = format!("${{{name}}}");
+
+        output.extend([before, &value]);
+        written.extend([before, &reference]);
+        references.push(Expansion {
+            written: reference,
+            expanded: value,
+        });
         rest = after;
-
-        if first_reference.is_none() {
-            // The default value is left out, because it may be a secret.
-            let (name, _) = split_default(inner);
-            first_reference = Some(format!("${{{name}}}"));
-        }
     }
-    output.push_str(rest);
 
-    Ok(Expanded {
-        text: output,
-        first_reference,
-    })
+    let whole = Expansion {
+        written: written + rest,
+        expanded: output + rest,
+    };
+    Ok(Interpolated { whole, references })
 }
 
 fn split_default(inner: &str) -> (&str, Option<&str>) {
@@ -320,7 +328,7 @@ mod tests {
             base_dir,
         };
 
-        expand(text, &context).map(|expanded| expanded.text)
+        expand(text, &context).map(|expanded| expanded.whole.expanded)
     }
 
     fn expanded(text: &str) -> String {
@@ -458,9 +466,10 @@ mod tests {
             env: &|_| None,
             base_dir: Path::new(""),
         };
-        let first = |text: &str| expand(text, &context).unwrap().first_reference;
 
-        assert_eq!(first("${A:-hunter2} ${B:-x}").as_deref(), Some("${A}"));
-        assert_eq!(first("$${A}"), None);
+        let string = expand("$${C} ${A:-hunter2} ${B:-x}.", &context).unwrap();
+        assert_eq!(string.whole.written, "$${C} ${A} ${B}.");
+        assert_eq!(string.references[0].written, "${A}");
+        assert!(expand("$${A}", &context).unwrap().references.is_empty());
     }
 }

@@ -5,10 +5,12 @@ use std::{
     sync::Arc,
 };
 
+use oncegate_core::{idempotency::policy::AuthorizeRequest, routes::Expansions};
 use toml::{Spanned, de::DeValue};
 
 use super::{
     diagnostic::{Diagnostic, Severity, Source},
+    interpolate::Interpolated,
     value::{Located, ParseError, Span, ValueError},
 };
 
@@ -22,6 +24,10 @@ pub(super) struct Sink {
     /// The first `${…}` reference of each expanded string, by the string's span. Diagnostics show
     /// it in place of the value, which may be a secret.
     pub(super) expanded: HashMap<Span, String>,
+    /// Each string that has a `${…}` reference, by its span.
+    pub(super) interpolated: HashMap<Span, Interpolated>,
+    /// The expansions in ID settings, which validation may quote. [`Self::finish`] conceals them.
+    pub(super) expansions: Expansions,
     /// The values that deserialization skips because an error has been reported for them.
     pub(super) rejected: HashSet<Span>,
 }
@@ -33,6 +39,8 @@ impl Sink {
             errors: Vec::new(),
             warnings: Vec::new(),
             expanded: HashMap::new(),
+            interpolated: HashMap::new(),
+            expansions: Expansions::default(),
             rejected: HashSet::new(),
         }
     }
@@ -119,6 +127,23 @@ impl Sink {
         error_spans.any(|span| value_span.start <= span.start && span.end <= value_span.end)
     }
 
+    /// Returns `value` as the file has it, if it has a `${…}` reference.
+    pub(super) fn written<T>(&self, value: &Located<T>) -> Option<String> {
+        let string = self.interpolated.get(value.span.as_ref()?)?;
+        Some(string.whole.written.clone())
+    }
+
+    /// Returns the request in `setting`, which is then displayed with its `${…}` references.
+    pub(super) fn request(
+        &self,
+        setting: &Located<Option<AuthorizeRequest>>,
+    ) -> Option<AuthorizeRequest> {
+        Some(AuthorizeRequest {
+            written: self.written(setting),
+            ..setting.value.clone()?
+        })
+    }
+
     pub(super) fn has_errors(&self) -> bool {
         !self.errors.is_empty()
     }
@@ -127,6 +152,13 @@ impl Sink {
     pub(super) fn finish(self) -> Vec<Diagnostic> {
         let mut diagnostics = self.errors;
         diagnostics.extend(self.warnings);
+
+        let conceal = |text: &str| self.expansions.conceal(text);
+        for diagnostic in &mut diagnostics {
+            diagnostic.message = conceal(&diagnostic.message);
+            diagnostic.hint = diagnostic.hint.as_deref().map(conceal);
+        }
+
         diagnostics.sort_by_cached_key(|diagnostic| {
             let start = diagnostic.span.as_ref().map(|span| span.start);
             (start, diagnostic.severity, diagnostic.message.clone())

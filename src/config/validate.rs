@@ -116,6 +116,7 @@ fn build_settings(
         defaults: Arc::clone(&defaults),
         // A request without `Host` is matched against the upstream's authority.
         authority: upstream.authority(),
+        expansions: sink.expansions.clone(),
     };
     let settings = Settings {
         proxy,

@@ -126,6 +126,7 @@ async fn proxy_for(target: Target, options: Options) -> Arc<Proxy> {
         routes: Vec::new(),
         defaults: Arc::new(defaults),
         authority: upstream_settings.authority(),
+        expansions: Default::default(),
     };
 
     let upstream = Arc::new(Upstream::new(upstream_settings));

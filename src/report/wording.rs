@@ -506,7 +506,10 @@ impl Traffic<'_> {
         };
 
         match request {
-            Some(request) => format!("`{} {}`", request.method, request.target.path()),
+            Some(request) => {
+                let text = request.to_string();
+                format!("`{}`", text.split('?').next().unwrap_or_default())
+            }
             None => "a lookup that a reload has removed".to_owned(),
         }
     }

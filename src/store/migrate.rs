@@ -28,7 +28,7 @@ use self::{
 use super::{
     Location, Settings,
     checks::{
-        id_settings::{check_migration, encode_first},
+        id_settings::{check_migration, encode_copy, encode_first},
         identity::{Identity, Mark, NOTICE_TIME, random_id},
     },
     rows::encoder::RecordEncoder,
@@ -217,7 +217,7 @@ impl<'a> Migration<'a> {
         };
 
         let settings = match (&checked.source.settings, &destination.settings) {
-            (Some(of_source), _) => of_source.clone(),
+            (Some(of_source), _) => encode_copy(self.id_settings, of_source),
             (None, Some(of_destination)) => of_destination.clone(),
             (None, None) => encode_first(self.id_settings),
         };

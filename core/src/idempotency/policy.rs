@@ -183,13 +183,24 @@ impl fmt::Display for Uniqueness {
 
 /// A bodiless request, such as `GET /me`, that checks a caller's credentials. A 2xx response
 /// accepts them.
-#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
-#[display("{method} {target}")]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AuthorizeRequest {
     /// `GET` or `HEAD`.
     pub method: Method,
     /// Path and query.
     pub target: PathAndQuery,
+    /// The setting as the file has it, if it has a `${…}` reference. It is displayed in place of
+    /// `target`, which may then hold a secret.
+    pub written: Option<String>,
+}
+
+impl fmt::Display for AuthorizeRequest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.written {
+            Some(written) => f.write_str(written),
+            None => write!(f, "{} {}", self.method, self.target),
+        }
+    }
 }
 
 /// How to ask the upstream who the caller is.

@@ -17,6 +17,10 @@
 //! changed `path` of a custom route, because the requests that no longer match may get their IDs
 //! from other rules.
 //!
+//! A value from `${…}` may be a secret. No description of a change quotes it, and of such a
+//! `forward_auth.request` only a digest is stored. All other values are stored as they are, because
+//! an older release takes a digest for a changed setting, and refuses to start.
+//!
 //! `store::checks::id_settings`, in the `oncegate` crate, stores the result and acts on
 //! differences.
 
@@ -27,8 +31,10 @@ use serde::{Deserialize, Serialize};
 use super::{Matcher, Overlaps, Route, RouteTable};
 use crate::idempotency::{
     HashKey, Policy,
+    identity::digest::Digest,
     policy::{
-        CallerHeaders, FingerprintRules, ForwardAuth, KeyRules, KeySource, ReplayRules, ScopeRules,
+        AuthorizeRequest, CallerHeaders, FingerprintRules, ForwardAuth, KeyRules, KeySource,
+        ReplayRules, ScopeRules,
     },
 };
 
@@ -50,28 +56,46 @@ fn sorted(values: &[impl ToString]) -> Vec<String> {
     texts.into_iter().collect()
 }
 
-fn compare(place: &str, old: &Values, new: &Values) -> Vec<String> {
-    let names: BTreeSet<&String> = old.keys().chain(new.keys()).collect();
+const REQUEST: &str = "forward_auth.request";
 
-    let mut changes = Vec::new();
-    for name in names {
-        let before = get(old, name);
-        let after = get(new, name);
-        if before == after {
-            continue;
+/// No request starts like this, because its method is `GET` or `HEAD`.
+const DIGEST_PREFIX: &str = "digest ";
+
+/// Returns the request that is sent. Unlike `Display`, this includes what `${…}` has put in it.
+fn request_text(request: &AuthorizeRequest) -> String {
+    format!("{} {}", request.method, request.target)
+}
+
+fn is_digest(value: &str) -> bool {
+    value.starts_with(DIGEST_PREFIX)
+}
+
+/// Returns the digest of a stored request, which may already be one. Stores hold the result, so it
+/// must never change.
+fn request_digest(request: &str) -> String {
+    if is_digest(request) {
+        return request.to_owned();
+    }
+
+    let mut digest = Digest::new("oncegate/forward-auth-request/v1");
+    digest.part(request.as_bytes());
+    format!("{DIGEST_PREFIX}{}", hex::encode(digest.finish()))
+}
+
+/// Returns the names of the settings whose values differ. A request equals its digest.
+fn changed_names<'v>(old: &'v Values, new: &'v Values) -> BTreeSet<&'v str> {
+    let has_changed = |name: &&str| {
+        let (before, after) = (get(old, name), get(new, name));
+        if *name != REQUEST {
+            return before != after;
         }
 
-        // The operator may have written this setting as `key.header`.
-        let alias = if name == "key.sources" {
-            " (or `key.header`)"
-        } else {
-            ""
-        };
-        changes.push(format!(
-            "{place}: `{name}`{alias} changes from {before:?} to {after:?}"
-        ));
-    }
-    changes
+        let digest = |request: &String| request_digest(request);
+        before.iter().map(digest).ne(after.iter().map(digest))
+    };
+
+    let names = old.keys().chain(new.keys()).map(String::as_str);
+    names.filter(has_changed).collect()
 }
 
 /// Returns the settings from which `route` derives record IDs.
@@ -172,7 +196,7 @@ fn add_scope(rules: &mut Values, scope: &ScopeRules) {
         cache_ttl: _,
     }) = forward_auth
     {
-        set(rules, "forward_auth.request", [request]);
+        set(rules, REQUEST, [request_text(request)]);
         set(rules, "forward_auth.identity", [identity]);
         set(rules, "forward_auth.headers", sorted(headers));
     }
@@ -276,7 +300,7 @@ impl RouteSettings {
     }
 }
 
-/// The settings of a configuration that determine record IDs. They contain no secrets.
+/// The settings of a configuration that determine record IDs.
 ///
 /// The store holds this type in serialized form, so the names of its fields must not change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -293,6 +317,10 @@ pub struct IdSettings {
     /// routes protect no request.
     unprotected: BTreeMap<String, Values>,
     is_enforcing: bool,
+    /// The names of the settings that have a `${…}` reference in any route. An older release
+    /// ignores this member, and does not write it.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    expanded: BTreeSet<String>,
 }
 
 impl IdSettings {
@@ -311,13 +339,89 @@ impl IdSettings {
             like_defaults: BTreeSet::new(),
             unprotected: BTreeMap::new(),
             is_enforcing: table.all().any(Route::is_enforcing),
+            expanded: table.expansions.settings.clone(),
         };
 
         let overlaps = Overlaps::new(table.all());
         for route in &table.routes {
             settings.add_route(route, &overlaps);
         }
+
+        // This comes last, so that the kind of a route does not depend on how a value is written.
+        let secret_requests: BTreeSet<String> = table
+            .all()
+            .filter_map(|route| route.policy.scope.forward_auth.as_ref())
+            .filter(|auth| auth.request.written.is_some())
+            .map(|auth| request_text(&auth.request))
+            .collect();
+        settings.digest_requests(|request| secret_requests.contains(request));
         settings
+    }
+
+    /// Replaces each `forward_auth.request` that `is_secret` with its digest.
+    fn digest_requests(&mut self, is_secret: impl Fn(&str) -> bool) {
+        let of_routes = self.routes.values_mut().map(|route| &mut route.rules);
+        let all_rules = of_routes.chain([&mut self.defaults]);
+
+        for request in all_rules
+            .filter_map(|rules| rules.get_mut(REQUEST))
+            .flatten()
+        {
+            if is_secret(request) {
+                *request = request_digest(request);
+            }
+        }
+    }
+
+    /// Replaces with its digest each `forward_auth.request` in these stored settings that may have
+    /// come from `${…}`. An older release has not recorded that, so only a request that `own` has
+    /// in clear is known to be no secret.
+    pub fn digest_possible_secrets(&mut self, own: &Self) {
+        let of_routes = own.routes.values().map(|route| &route.rules);
+        let own_requests: BTreeSet<&str> = of_routes
+            .chain([&own.defaults])
+            .flat_map(|rules| get(rules, REQUEST))
+            .map(String::as_str)
+            .collect();
+
+        self.digest_requests(|request| {
+            let may_be_secret = request.contains('?') || own.expanded.contains(REQUEST);
+            may_be_secret && !own_requests.contains(request)
+        });
+    }
+
+    /// Describes the differences between `before`, which is part of `old`, and `after`, which is
+    /// part of `self`.
+    fn compare(&self, old: &Self, place: &str, before: &Values, after: &Values) -> Vec<String> {
+        let is_expanded = |name: &str| self.expanded.contains(name) || old.expanded.contains(name);
+
+        let mut changes = Vec::new();
+        for name in changed_names(before, after) {
+            let (before, after) = (get(before, name), get(after, name));
+            let may_be_secret = match name {
+                // An older release has not recorded where a stored query came from.
+                REQUEST => {
+                    let is_plain = |text: &String| !text.contains('?') && !is_digest(text);
+                    is_expanded(name) || !before.iter().chain(after).all(is_plain)
+                }
+                OVERLAPPING_ROUTES => ["host", "path", "when"].into_iter().any(is_expanded),
+                _ => is_expanded(name),
+            };
+
+            // The operator may have written this setting as `key.header`.
+            let alias = if name == "key.sources" {
+                " (or `key.header`)"
+            } else {
+                ""
+            };
+            let values = if may_be_secret {
+                "(its values may be secret)".to_owned()
+            } else {
+                format!("from {before:?} to {after:?}")
+            };
+            changes.push(format!("{place}: `{name}`{alias} changes {values}"));
+        }
+        changes
     }
 
     fn add_route(&mut self, route: &Route, overlaps: &Overlaps<'_>) {
@@ -359,7 +463,7 @@ impl IdSettings {
 
     /// Returns whether `store.namespace` and `store.hash_key` are those of `other`.
     pub fn has_same_store(&self, other: &Self) -> bool {
-        compare("[store]", &other.store, &self.store).is_empty()
+        changed_names(&other.store, &self.store).is_empty()
     }
 
     /// Returns whether `old` has a `store.hash_key` and these settings have none.
@@ -389,8 +493,8 @@ impl IdSettings {
             return Vec::new();
         }
 
-        let mut changes = compare("[store]", &old.store, &self.store);
-        changes.extend(compare("[defaults]", &old.defaults, &self.defaults));
+        let mut changes = self.compare(old, "[store]", &old.store, &self.store);
+        changes.extend(self.compare(old, "[defaults]", &old.defaults, &self.defaults));
 
         let custom_names: BTreeSet<&String> = old.routes.keys().chain(self.routes.keys()).collect();
         for name in custom_names {
@@ -427,7 +531,7 @@ impl IdSettings {
         before.remove(OVERLAPPING_ROUTES);
         after.remove(OVERLAPPING_ROUTES);
 
-        compare(&format!("route `{name}`"), &before, &after)
+        self.compare(old, &format!("route `{name}`"), &before, &after)
     }
 
     /// Describes the changes of the route `name`, which is unprotected on neither side. It may have
@@ -440,9 +544,9 @@ impl IdSettings {
         if let Some(before) = old.routes.get(name)
             && let Some(after) = self.routes.get(name)
         {
-            changes.extend(compare(&place, &before.matcher, &after.matcher));
+            changes.extend(self.compare(old, &place, &before.matcher, &after.matcher));
         }
-        changes.extend(compare(&place, old.rules(name), self.rules(name)));
+        changes.extend(self.compare(old, &place, old.rules(name), self.rules(name)));
         changes
     }
 
@@ -472,6 +576,7 @@ impl IdSettings {
             if is_unprotected && self.changes_of_unprotected_route(old, name).is_empty() {
                 next.unprotected.remove(name);
                 next.routes.insert(name.clone(), route.clone());
+                next.expanded.extend(old.expanded.iter().cloned());
             }
         }
 
@@ -507,7 +612,8 @@ impl IdSettings {
     }
 
     /// Returns a copy without the routes that are unprotected or like the defaults. Two such copies
-    /// are equal if the settings differ only in those routes, as after adding a shadow route.
+    /// are [equivalent](Self::is_equivalent) if the settings differ only in those routes, as after
+    /// adding a shadow route.
     #[must_use]
     pub fn with_custom_routes_only(&self) -> Self {
         Self {
@@ -515,5 +621,16 @@ impl IdSettings {
             unprotected: BTreeMap::new(),
             ..self.clone()
         }
+    }
+
+    /// Returns whether `other` differs at most in which values come from `${…}`.
+    pub fn is_equivalent(&self, other: &Self) -> bool {
+        let normalized = |settings: &Self| {
+            let mut copy = settings.clone();
+            copy.digest_requests(|_| true);
+            copy.expanded.clear();
+            copy
+        };
+        normalized(self) == normalized(other)
     }
 }

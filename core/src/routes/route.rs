@@ -86,12 +86,12 @@ impl Matcher {
 
 impl Route {
     /// Returns the path template, or `None` for the defaults. Unlike a request path, it contains no
-    /// client data.
+    /// client data, and nothing that `${…}` has put in it.
     pub fn template(&self) -> Option<&str> {
         if &*self.name.0 == RouteName::DEFAULTS {
             return None;
         }
-        Some(self.matcher.path.as_str())
+        Some(self.matcher.path.printable())
     }
 
     /// Returns whether the route enforces idempotency for at least one method.

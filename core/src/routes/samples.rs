@@ -49,6 +49,7 @@ pub(super) fn table(routes: Vec<Route>) -> super::RouteTable {
         routes,
         defaults: Arc::new(defaults),
         authority: "own.example:9000".to_owned(),
+        expansions: super::Expansions::default(),
     }
 }
 

@@ -271,9 +271,8 @@ impl RecordSelector {
             return Ok(route.key_on_path(key, path));
         }
         // A template without parameters matches only one path.
-        if let Some(template) = route.template()
-            && !template.contains('{')
-        {
+        let template = route.matcher.path.as_str();
+        if route.template().is_some() && !template.contains('{') {
             return Ok(route.key_on_path(key, template));
         }
         Err("the route has `key.per_path`; pass the request path with --path PATH".to_owned())

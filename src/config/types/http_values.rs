@@ -76,7 +76,11 @@ impl FromText for AuthorizeRequest {
             && path.starts_with('/')
             && target.as_str() == path
         {
-            return Ok(Self { method, target });
+            return Ok(Self {
+                method,
+                target,
+                written: None,
+            });
         }
 
         let message = "the request target must be a percent-encoded path starting with `/`";

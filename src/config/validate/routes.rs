@@ -67,12 +67,18 @@ pub(super) fn resolve(
 
     for section in &file.routes {
         let selector = &section.selector;
-        let path = selector.path.as_ref().map(|path| &path.value);
+        let path = selector.path.as_ref();
         conditions::check_when(section, sink);
 
         // The policy is built even for a route that is skipped below, to report its errors.
         let rules = conditions::rules_with_when_headers(section);
-        let policy = resolve_policy(&rules, path, file, credentials, sink);
+        let policy = resolve_policy(
+            &rules,
+            path.map(|path| &path.value),
+            file,
+            credentials,
+            sink,
+        );
 
         let Some(name) = &selector.name else {
             continue;
@@ -87,7 +93,7 @@ pub(super) fn resolve(
             continue;
         };
         let matcher = Matcher {
-            path: path.clone(),
+            path: path.value.clone().written_as(sink.written(path)),
             host: selector.host.value.clone(),
             ignore_case: selector.ignore_case.value,
             when: distinct_values(&selector.when),
@@ -195,7 +201,7 @@ fn resolve_policy(
         replay: ReplayRules {
             drop_headers: distinct_values(&rules.replay.drop_headers),
             keep_headers: distinct_values(&rules.replay.keep_headers),
-            authorize: rules.replay.authorize.value.clone(),
+            authorize: sink.request(&rules.replay.authorize),
         },
         reference,
         keep_path,

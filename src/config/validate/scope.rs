@@ -144,7 +144,8 @@ fn resolve_forward_auth(rules: &Rules, sink: &mut Sink) -> Option<ForwardAuth> {
     }
 
     let table = &rules.forward_auth;
-    let (Some(request), Some(identity)) = (&table.request.value, &table.identity.value) else {
+    let (Some(request), Some(identity)) = (sink.request(&table.request), &table.identity.value)
+    else {
         if !sink.is_invalid(&table.request) && !sink.is_invalid(&table.identity) {
             let message =
                 "`forward-auth` requires `forward_auth.request` and `forward_auth.identity`";
@@ -164,7 +165,7 @@ fn resolve_forward_auth(rules: &Rules, sink: &mut Sink) -> Option<ForwardAuth> {
     }
 
     Some(ForwardAuth {
-        request: request.clone(),
+        request,
         identity: identity.0.clone(),
         headers: distinct_values(&table.headers),
         cache_ttl: table.cache_ttl.value.0,

@@ -20,7 +20,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use oncegate_core::routes::id_settings::IdSettings;
 
-pub(in crate::store) use self::stored::{check_migration, encode_first};
+pub(in crate::store) use self::stored::{check_migration, encode_copy, encode_first};
 pub(crate) use self::verdict::{ChangePermission, Mismatch};
 use self::{
     stored::{Comparison, compare, compare_replacing},

@@ -9,7 +9,7 @@ use crate::support::{
     backend::{Backend, each_durable_store},
     client::Req,
     postgres::POSTGRES_ADDITIONS,
-    proxy::stop,
+    proxy::{ProxyBuilder, stop},
     scripts::execute_and_disconnect,
     upstream::{Script, Upstream},
 };
@@ -21,6 +21,7 @@ each_durable_store! {
     record_for_a_newer_reader_blocks_only_its_key => newer_record;
     additions_to_the_schema_and_settings_are_kept => newer_schema;
     settings_for_a_newer_reader_prevent_a_start => newer_settings;
+    secret_that_an_older_release_stored_is_replaced_by_its_digest => stored_secret;
 }
 
 const LATER_FIELD: &[u8] = b"\x0ba new field";
@@ -241,4 +242,63 @@ fn newer_settings(backend: &Backend) {
         );
         assert_eq!(store.settings(), settings);
     }
+}
+
+fn stored_secret(backend: &Backend) {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        if exchange.request.target.starts_with("/me") {
+            exchange.respond(200, &[("X-User", "7")], b"");
+        } else {
+            exchange.pay();
+        }
+    }));
+    let base = backend
+        .proxy(&upstream)
+        .defaults("scope = ['forward-auth']");
+    let with_app = |app: &str| {
+        let lookup = format!("request = 'GET /me?app={app}', identity = 'header:X-User'");
+        base.clone()
+            .defaults(&format!("forward_auth = {{ {lookup} }}"))
+    };
+
+    // An older release has stored an expanded value as this one stores a literal one.
+    let proxy = with_app("canary-1").start();
+    proxy.send(&Req::pay("k1")).assert_executed(201);
+    stop(proxy);
+    let mut store = RawStore::new(backend, &base);
+    let mut settings = store.settings();
+    settings["previous"] = settings["accepted"].clone();
+    settings["previous"]["defaults"]["forward_auth.request"] = json!(["GET /me?app=canary-0"]);
+    store.set_settings(&settings);
+    assert_eq!(settings.to_string().matches("canary").count(), 2);
+
+    let from_variable = |value| with_app("${APP}").env("APP", value);
+    let expect_refused = |config: ProxyBuilder| {
+        let (code, log) = config.start_expecting_exit();
+        assert_eq!(code, 78, "{log}");
+        assert!(log.contains("`forward_auth.request` changes"), "{log}");
+        assert!(!log.contains("canary"), "{log}");
+    };
+    expect_refused(from_variable("canary-2"));
+    expect_refused(with_app("public"));
+
+    let proxy = from_variable("canary-1").start();
+    proxy.send(&Req::pay("k1")).assert_replayed(201);
+    stop(proxy);
+    let settings = store.settings();
+    assert!(!settings.to_string().contains("canary"), "{settings}");
+    assert_eq!(
+        settings["accepted"]["defaults"]["forward_auth.request"],
+        json!(["digest 8e56a19c76f3bd0192d35ab2fe98909c67d3d37d4c3fb5925840e710745f85dd"])
+    );
+    expect_refused(from_variable("canary-2"));
+
+    // Moving the value back into the file is no change, so the previous settings remain.
+    let proxy = with_app("canary-1").start();
+    proxy.send(&Req::pay("k1")).assert_replayed(201);
+    stop(proxy);
+    let proxy = from_variable("canary-0").start();
+    proxy.wait_log_text("returning to the previous settings");
+    assert_eq!(proxy.log_count("canary"), 0);
+    assert_eq!(upstream.executions("k1"), 1);
 }

@@ -2,6 +2,7 @@
 
 mod allocator;
 mod config_change;
+mod expanded_settings;
 mod reload;
 mod shutdown;
 mod store_lock;

@@ -128,6 +128,7 @@ impl Requester<'_> {
         let endpoint = AuthorizeRequest {
             method: Method::GET,
             target,
+            written: None,
         };
         let mut head =
             auth_request::with_credentials(self.head, self.caller_headers, policy, &endpoint)

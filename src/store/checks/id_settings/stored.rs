@@ -105,12 +105,26 @@ impl Stored {
         // `[store]`, `[defaults]` or a custom route has changed, which is what these copies hold.
         let old = self.accepted.with_custom_routes_only();
         let new = accepted.with_custom_routes_only();
-        let previous = if new == old { self.previous } else { Some(old) };
+        let previous = if new.is_equivalent(&old) {
+            self.previous
+        } else {
+            Some(old)
+        };
 
-        Self {
+        let mut next = Self {
             accepted,
             previous,
             ..self
+        };
+        next.digest_possible_secrets(own);
+        next
+    }
+
+    /// An older release may have stored a secret, also in the previous settings.
+    fn digest_possible_secrets(&mut self, own: &IdSettings) {
+        self.accepted.digest_possible_secrets(own);
+        if let Some(previous) = &mut self.previous {
+            previous.digest_possible_secrets(own);
         }
     }
 }
@@ -155,6 +169,17 @@ pub(super) fn compare_replacing(
 /// Returns the value for a store that has none, without an [`Identity`].
 pub(in crate::store) fn encode_first(own: &IdSettings) -> Bytes {
     Stored::first(own).encode()
+}
+
+/// Returns the `source` value of a migration as the destination must hold it.
+pub(in crate::store) fn encode_copy(own: &IdSettings, source: &Bytes) -> Bytes {
+    // `check_migration` has already rejected a value that cannot be decoded.
+    let Ok(mut copy) = Stored::decode(source) else {
+        return source.clone();
+    };
+
+    copy.digest_possible_secrets(own);
+    copy.encode()
 }
 
 /// Checks that `own`, and the values in the `source` and the `destination` of a migration, derive

@@ -51,6 +51,7 @@ fn forward_auth() -> ScopeRules {
         request: AuthorizeRequest {
             method: Method::GET,
             target: "/me".parse().unwrap(),
+            written: None,
         },
         identity: "json:/id".parse().unwrap(),
         headers: ["x-shop-id", "x-region"]

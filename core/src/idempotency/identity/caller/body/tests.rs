@@ -32,6 +32,7 @@ fn with_lookup(names: &[&str], verified: &[&'static str]) -> ScopeRules {
         request: AuthorizeRequest {
             method: Method::GET,
             target: "/me".parse().unwrap(),
+            written: None,
         },
         identity: "json:/id".parse().unwrap(),
         headers: verified

@@ -1,0 +1,76 @@
+//! Finds what `${…}` has put in the ID settings, so that no message prints it.
+
+use oncegate_core::routes::{Expansion, Expansions};
+use toml::{Spanned, de::DeValue};
+
+use super::sink::Sink;
+
+/// The ID settings whose values are free text. A route's are named without a section. The other ID
+/// settings choose among fixed words, such as `true`, which messages need for other purposes.
+const TEXT_SETTINGS: [&str; 14] = [
+    "caller_headers.from_body",
+    "fingerprint.headers",
+    "fingerprint.ignore",
+    "forward_auth.headers",
+    "forward_auth.identity",
+    "forward_auth.request",
+    "host",
+    "key.header",
+    "key.sources",
+    "path",
+    "scope",
+    "when",
+    "store.namespace",
+    // This is no ID setting, but it often repeats `forward_auth.request`.
+    "replay.authorize",
+];
+
+/// A message may quote a part of a setting, so the value of a reference is also concealed by
+/// itself. A shorter one, such as `1`, would match unrelated text.
+const MIN_DISTINCT_LENGTH: usize = 8;
+
+/// Returns the expansions in `root`, the tree of a file whose references have been expanded.
+pub(super) fn find(root: &DeValue<'_>, sink: &Sink) -> Expansions {
+    let mut found = Expansions::default();
+    for (section, prefix) in [("defaults", ""), ("route", ""), ("store", "store")] {
+        if let Some(value) = root.get(section) {
+            collect(prefix, value, sink, &mut found);
+        }
+    }
+    found
+}
+
+/// Adds the expansions within `value`, whose dotted key is `name`.
+fn collect(name: &str, value: &Spanned<DeValue<'_>>, sink: &Sink, found: &mut Expansions) {
+    let is_setting = TEXT_SETTINGS.contains(&name);
+
+    for element in value.get_ref().as_array().into_iter().flatten() {
+        collect(name, element, sink, found);
+    }
+    for (key, member) in value.get_ref().as_table().into_iter().flatten() {
+        // The keys of a table that is one setting are data, such as header names.
+        let joined = format!("{name}.{}", key.get_ref());
+        let member_name = if is_setting { name } else { &joined };
+        collect(member_name.trim_start_matches('.'), member, sink, found);
+    }
+
+    let Some(string) = sink.interpolated.get(&value.span()).filter(|_| is_setting) else {
+        return;
+    };
+
+    let is_distinct = |part: &&Expansion| part.expanded.len() >= MIN_DISTINCT_LENGTH;
+    let distinct_references = string.references.iter().filter(is_distinct);
+    found.texts.extend(distinct_references.cloned());
+
+    // A namespace is one word, such as `api`.
+    if name != "store.namespace" {
+        found.texts.push(string.whole.clone());
+    }
+
+    let stored_name = match name {
+        "key.header" => "key.sources",
+        "store.namespace" => "namespace",
+        other => other,
+    };
+    found.settings.insert(stored_name.to_owned());
+}
