@@ -31,11 +31,8 @@ use std::{
 use arc_swap::ArcSwap;
 use oncegate_core::{
     idempotency::{
-        Caller, ClaimRequest, HashKey, IdempotencyKey, RequestHead, RouteName, WallMillis,
-        identity::{
-            other_headers::HeaderSelection,
-            parts::{ComparedParts, PartsKey},
-        },
+        ClaimRequest, HashKey, IdentifiedRequest, RouteName, WallMillis,
+        identity::parts::{ComparedParts, PartsKey},
     },
     routes::{Route, RouteTable},
 };
@@ -388,37 +385,17 @@ impl Proxy {
         self.config.store(Arc::new(config));
     }
 
-    fn other_headers<'a>(
-        &'a self,
-        route: &'a Route,
-        inbound: &'a InboundHead,
-        key: &'a IdempotencyKey,
-        caller: &'a Caller,
-    ) -> HeaderSelection<'a> {
-        HeaderSelection {
-            policy: &route.policy,
-            headers: inbound.caller_headers(),
-            key,
-            caller,
-            hash_key: &self.hash_key,
-        }
-    }
-
     /// Logs a checksum for each compared part of a request. At `info`, none is computed.
     fn log_parts(
         &self,
         route: &Route,
         inbound: &InboundHead,
-        other_headers: HeaderSelection<'_>,
+        request: IdentifiedRequest<'_>,
         claim: &ClaimRequest,
     ) {
         let parts = || ComparedParts {
-            head: RequestHead {
-                headers: inbound.caller_headers(),
-                ..request_head(inbound)
-            },
-            other_headers,
-            id: claim.id,
+            request,
+            head: request_head(inbound),
             fingerprint: claim.fingerprint,
             caller: claim.caller,
         };

@@ -21,6 +21,7 @@ pub use self::{
         key::IdempotencyKey,
         keyring::{HashKey, KeyId, Keyring, StoreKey},
         other_headers::OtherHeaders,
+        request::IdentifiedRequest,
         stamp::Stamp,
     },
     message::{FieldSource, Fields, Message, request::RequestHead},

@@ -10,7 +10,7 @@ use std::{
 
 use http::HeaderName;
 use oncegate_core::idempotency::{
-    identity::caller::is_credential_header,
+    identity::header_names::is_credential_header,
     policy::{BodyHeader, Mode, ScopeRules},
 };
 

@@ -1,17 +1,12 @@
-//! Derives record IDs from a key and a caller in the same way as the proxy. Used by `explain` and
-//! `keys`.
+//! Reads the arguments from which `explain` and `keys` identify a caller.
 
 use std::path::Path;
 
 use http::{HeaderMap, HeaderName, HeaderValue};
-use oncegate_core::idempotency::{
-    Caller, IdempotencyKey, Policy, RecordId,
-    identity::caller::{BodyCredentials, CallerError, ClientCertificate, VerifiedIdentity},
-    message::request::trim_ows,
-};
+use oncegate_core::idempotency::{identity::caller::ClientCertificate, message::request::trim_ows};
 
 use super::error::CliError;
-use crate::{config::Settings, tls};
+use crate::tls;
 
 /// Parses `Name: value` arguments. An error identifies the argument by `label` and position,
 /// because its text may contain a credential.
@@ -46,21 +41,6 @@ pub(super) fn read_certificate_name(
         |reason: String| CliError::failed(format!("--client-cert {}: {reason}", file.display()));
     let pem = std::fs::read(file).map_err(|error| with_context(error.to_string()))?;
     tls::identity(&pem).map(Some).map_err(with_context)
-}
-
-pub(super) fn caller_and_id(
-    settings: &Settings,
-    policy: &Policy,
-    headers: &HeaderMap,
-    query: &str,
-    body: &BodyCredentials,
-    identity: &VerifiedIdentity,
-    key: &IdempotencyKey,
-) -> Result<(Caller, RecordId), CallerError> {
-    let caller = Caller::identify(&policy.scope, headers, query, body, identity)?;
-    let record_id =
-        RecordId::derive(&settings.proxy.namespace, &caller, key).keyed(&settings.store.hash_key);
-    Ok((caller, record_id))
 }
 
 #[cfg(test)]

@@ -109,6 +109,7 @@ impl ProxyError {
         self,
         context: &RequestContext,
         route: &Route,
+        headers: &HeaderMap,
         key: ClientKey,
         upload: &mut impl Upload,
         access: &mut AccessLog,
@@ -129,7 +130,7 @@ impl ProxyError {
         );
 
         let request = &context.inbound.parts;
-        let problem = self.to_problem(&route.policy, context.inbound.caller_headers(), key);
+        let problem = self.to_problem(&route.policy, headers, key);
         if self.counts_as_rejected() {
             let observations = context.config.observations(route);
             observations.record_rejected(problem.kind);

@@ -19,8 +19,8 @@ use bytes::Bytes;
 use http::Response;
 use oncegate_core::{
     idempotency::{
-        CancelHeader, Disposition, IdempotencyKey, Intent, Rejection, StoredResponse,
-        protocol::acquire::UpstreamNeed,
+        CancelHeader, Disposition, IdempotencyKey, IdentifiedRequest, Intent, Rejection,
+        StoredResponse, identity::caller::BodyCredentials, protocol::acquire::UpstreamNeed,
     },
     routes::Route,
 };
@@ -41,7 +41,10 @@ use super::{
     body::{self, Body, UnreadBody, Upload, discard_upload},
     error::{ProxyError, problem_reply},
     passthrough::{self, ForwardResult, OnDisconnect},
-    reply::{Reply, problem::Problem},
+    reply::{
+        Reply,
+        problem::{Problem, detail::ClientKey},
+    },
     request::{RequestContext, request_head},
 };
 use crate::{
@@ -65,24 +68,43 @@ pub(super) async fn protect(
     upload: &mut impl Upload,
     mut parsed: Option<Box<ParsedBody>>,
     access: &mut AccessLog,
+) -> Reply {
+    let sent = &context.inbound.parts.headers;
+
+    let credentials = if route.policy.scope.reads_body() {
+        let parsing = parse_early(context, route, key, upload, &mut parsed, access);
+        Box::pin(parsing).await
+    } else {
+        Ok(BodyCredentials::NONE)
+    };
+
+    let credentials = credentials.cloned();
+    let (error, headers) = match &credentials {
+        Ok(body) => match run(context, route, key, body, upload, parsed, access).await {
+            Ok(reply) => return reply,
+            Err(error) => (error, body.headers(sent)),
+        },
+        Err(rejection) => (rejection.clone().into(), sent),
+    };
+    let key = ClientKey::new(!key.is_request_hash());
+    Box::pin(error.into_reply(context, route, headers, key, upload, access)).await
+}
+
+/// Does the work of [`protect`], once the credentials in the `body` are known.
+async fn run(
+    context: &RequestContext,
+    route: &Arc<Route>,
+    key: &IdempotencyKey,
+    body: &BodyCredentials,
+    upload: &mut impl Upload,
+    mut parsed: Option<Box<ParsedBody>>,
+    access: &mut AccessLog,
 ) -> Result<Reply, ProxyError> {
     let upstream = &context.config.upstream;
     let mut wait = WaitState::Direct;
 
-    if route.policy.scope.reads_body() {
-        Box::pin(parse_early(
-            context,
-            route,
-            key,
-            upload,
-            &mut parsed,
-            access,
-        ))
-        .await?;
-    }
-
     let caller = loop {
-        match identify(context, route, &wait.destination(upstream), access).await {
+        match identify(context, route, body, &wait.destination(upstream), access).await {
             Ok(Identified::Caller(caller)) => break caller,
             Ok(Identified::Denied(response)) => {
                 access.cause = Some(Cause::no_fault("was denied").about(LookupKind::ForwardAuth));
@@ -106,7 +128,10 @@ pub(super) async fn protect(
         }
     };
 
-    let operation = Operation::read(context, route, key, &caller, upload, parsed, access).await?;
+    let headers = body.headers(&context.inbound.parts.headers);
+    let (namespace, hash_key) = (&context.config.settings.namespace, &context.proxy.hash_key);
+    let request = IdentifiedRequest::new(&route.policy, headers, key, &caller, namespace, hash_key);
+    let operation = Operation::read(context, route, request, upload, parsed, access).await?;
 
     let mut acquirer = Acquirer::new(&operation);
     loop {
@@ -134,21 +159,26 @@ pub(super) async fn protect(
     }
 }
 
-/// Reads and parses the body before the caller is identified, unless it is already `parsed`.
-async fn parse_early(
+/// Returns the credentials in the body, which it reads first unless it is already `parsed`.
+async fn parse_early<'p>(
     context: &RequestContext,
     route: &Arc<Route>,
     key: &IdempotencyKey,
     upload: &mut impl Upload,
-    parsed: &mut Option<Box<ParsedBody>>,
+    parsed: &'p mut Option<Box<ParsedBody>>,
     access: &mut AccessLog,
-) -> Result<(), Rejection> {
-    if parsed.is_none() {
-        let body = read_body(context, route.policy.max_request_body, upload, access).await?;
-        let body = ParsedBody::parse(context, route, key, body).await?;
-        *parsed = Some(Box::new(body));
-    }
-    Ok(())
+) -> Result<&'p BodyCredentials, Rejection> {
+    let body = match parsed {
+        Some(body) => body,
+        None => {
+            let body = read_body(context, route.policy.max_request_body, upload, access).await?;
+            let body = ParsedBody::parse(context, route, key, body).await?;
+            parsed.insert(Box::new(body))
+        }
+    };
+
+    let credentials = body.credentials.as_ref();
+    credentials.map_err(|&error| context.cancel.on_unidentified(error.into()))
 }
 
 /// Waits until the `forward-auth` request can be sent.

@@ -14,18 +14,14 @@ use std::{
     time::Duration,
 };
 
-use http::{
-    HeaderMap, HeaderName, Request, StatusCode, Uri, Version, header, request::Parts, uri::Scheme,
-};
+use http::{HeaderName, Request, StatusCode, Uri, Version, header, request::Parts, uri::Scheme};
 use http_body_util::BodyExt;
 use oncegate_core::{
     idempotency::{
-        CancelHeader, Fields, IdempotencyKey, Overload, RequestHead,
-        identity::caller::{
-            BodyCredentialError, BodyCredentials, PeerTrust, strip_untrusted_headers,
-        },
+        CancelHeader, Overload, RequestHead,
+        identity::caller::{PeerTrust, strip_untrusted_headers},
         message::request::remove_headers,
-        policy::{KeyRules, ScopeRules, transport::Transport},
+        policy::{KeyRules, transport::Transport},
     },
     routes::Route,
 };
@@ -77,8 +73,6 @@ pub(super) struct InboundHead {
     key_removing_route: OnceLock<Arc<Route>>,
     /// Whether the upstream has accepted a `forward-auth` lookup that was sent for this request.
     has_accepted_lookup: AtomicBool,
-    /// This is set when the body is parsed, if the route reads credentials from it.
-    body_credentials: OnceLock<Box<Result<BodyCredentials, BodyCredentialError>>>,
 }
 
 impl RequestContext {
@@ -133,7 +127,6 @@ impl RequestContext {
             transport,
             key_removing_route: OnceLock::new(),
             has_accepted_lookup: AtomicBool::new(false),
-            body_credentials: OnceLock::new(),
         });
 
         Self {
@@ -205,42 +198,6 @@ impl RequestContext {
 }
 
 impl InboundHead {
-    /// Keeps the credentials that `rules` read from the body of this request, which has `key`.
-    pub(super) fn keep_body_credentials(
-        &self,
-        rules: &ScopeRules,
-        key: &IdempotencyKey,
-        body: &Fields<'_>,
-    ) {
-        if rules.reads_body() {
-            let read = || Box::new(BodyCredentials::read(rules, key, body));
-            self.body_credentials.get_or_init(read);
-        }
-    }
-
-    /// # Errors
-    /// Fails if `rules` read credentials from the body, and those are unusable or were not kept.
-    pub(super) fn body_credentials(
-        &self,
-        rules: &ScopeRules,
-    ) -> Result<&BodyCredentials, BodyCredentialError> {
-        match self.body_credentials.get().map(Box::as_ref) {
-            Some(Ok(credentials)) => Ok(credentials),
-            Some(Err(error)) => Err(*error),
-            None if rules.reads_body() => Err(BodyCredentialError::Unreadable),
-            None => Ok(BodyCredentials::NONE),
-        }
-    }
-
-    /// Returns the headers, together with those that fields of the body stand for. They identify
-    /// the caller, and are never forwarded with the request itself.
-    pub(super) fn caller_headers(&self) -> &HeaderMap {
-        match self.body_credentials.get().map(Box::as_ref) {
-            Some(Ok(credentials)) => credentials.headers(&self.parts.headers),
-            Some(Err(_)) | None => &self.parts.headers,
-        }
-    }
-
     pub(super) fn record_accepted_lookup(&self) {
         self.has_accepted_lookup.store(true, Relaxed);
     }

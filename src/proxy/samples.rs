@@ -7,7 +7,9 @@ use futures_util::future::BoxFuture;
 use http::{Request, request::Parts};
 use oncegate_core::{
     idempotency::{
-        HashKey, IdempotencyKey, RouteName, identity::caller::ClientCertificate, samples,
+        Caller, HashKey, IdempotencyKey, IdentifiedRequest, RouteName,
+        identity::caller::BodyCredentials, identity::caller::ClientCertificate, policy::ScopeRules,
+        samples,
     },
     routes::{Matcher, OwnFields, Route, RouteTable},
 };
@@ -48,6 +50,7 @@ pub(super) struct Options {
 pub(super) struct Fixture {
     pub(super) context: RequestContext,
     pub(super) key: IdempotencyKey,
+    pub(super) caller: Caller,
     pub(super) upstream: UnixListener,
     _directory: TempDir,
     _panics: PanicCheck,
@@ -78,7 +81,17 @@ impl Fixture {
         let validated = validate_head(&head, proxy.pseudonym.as_str()).unwrap();
         let context = RequestContext::new(proxy, config, client, head, validated);
 
+        let (everyone, headers) = (ScopeRules::default(), &context.inbound.parts.headers);
+        let caller = Caller::identify(
+            &everyone,
+            headers,
+            "",
+            BodyCredentials::NONE,
+            &Default::default(),
+        );
+
         Self {
+            caller: caller.unwrap(),
             context,
             key: IdempotencyKey::parse(b"k1", &samples::policy().key).unwrap(),
             upstream: listener,
@@ -89,6 +102,24 @@ impl Fixture {
 
     pub(super) fn route(&self) -> &Arc<Route> {
         &self.context.config.routes.defaults
+    }
+
+    pub(super) fn identified<'a>(&'a self, route: &'a Route) -> IdentifiedRequest<'a> {
+        let RequestContext {
+            proxy,
+            config,
+            inbound,
+            ..
+        } = &self.context;
+        let (headers, namespace) = (&inbound.parts.headers, &config.settings.namespace);
+        IdentifiedRequest::new(
+            &route.policy,
+            headers,
+            &self.key,
+            &self.caller,
+            namespace,
+            &proxy.hash_key,
+        )
     }
 
     pub(super) fn access_log(&self) -> AccessLog {

@@ -19,7 +19,7 @@ use super::{
     ConfigSnapshot, Proxy,
     access_log::AccessLog,
     body::{self, Body, Resumed, Upload},
-    error::problem_reply,
+    error::{ProxyError, problem_reply},
     passthrough::{self, ForwardResult},
     protect::{identify, protect},
     reply::{
@@ -142,8 +142,12 @@ pub(crate) async fn respond(
         admission = Admission::Reject(Rejection::Draining);
     }
 
-    let result = match admission {
-        Admission::Reject(rejection) => Err(rejection.into()),
+    let mut reply = match admission {
+        Admission::Reject(rejection) => {
+            let (error, headers) = (ProxyError::from(rejection), &context.inbound.parts.headers);
+            let key = ClientKey::new(has_enforced_key);
+            Box::pin(error.into_reply(&context, &route, headers, key, &mut upload, access)).await
+        }
         Admission::Protect(key) => {
             let protecting = protect(&context, &route, &key, &mut upload, parsed, access);
             Box::pin(protecting).await
@@ -178,18 +182,6 @@ pub(crate) async fn respond(
             let ForwardResult { response, .. } =
                 passthrough::forward(&mut context, upload, upgrade, access).await;
             return response;
-        }
-    };
-
-    let mut reply = match result {
-        Ok(reply) => reply,
-        Err(error) => {
-            let key = if has_enforced_key {
-                ClientKey::Present
-            } else {
-                ClientKey::Absent
-            };
-            Box::pin(error.into_reply(&context, &route, key, &mut upload, access)).await
         }
     };
 

@@ -19,7 +19,10 @@ use oncegate_core::{
         Caller, Disposition, IdempotencyKey, IdentityFailure, Intent, Outcome, Rejection,
         TokenRejection,
         effect::Effect,
-        identity::{caller::VerifiedIdentity, key_lookup::leaves_hash_absent},
+        identity::{
+            caller::{BodyCredentials, VerifiedIdentity},
+            key_lookup::leaves_hash_absent,
+        },
         policy::{KeyRules, response_conditions::ResponseFields},
         protocol::decide,
         record::UnknownReason,
@@ -286,7 +289,7 @@ impl PendingIdentity {
             AdmittedKey::InBody if is_in_body => Ok(in_body(None)),
             AdmittedKey::Found(key) => {
                 let pending = PendingCaller::identify(context, route)?;
-                let caller = pending.resolve(route).await?;
+                let caller = pending.resolve(route, BodyCredentials::NONE).await?;
                 Ok(Self {
                     key: Some(key),
                     caller: Ok(PendingCaller::Known(caller)),
@@ -327,28 +330,28 @@ impl PendingCaller {
     fn identify(context: &RequestContext, route: &Route) -> Result<Self, Rejection> {
         let policy = &route.policy;
 
-        let credentials = identify::verify_with_cached_keys(context, policy)?;
+        let credentials =
+            identify::verify_with_cached_keys(context, policy, BodyCredentials::NONE)?;
         if policy.scope.forward_auth.is_some() {
             return Ok(Self::ForwardAuth(detached(context), credentials));
         }
 
-        let caller = from_request(context, policy, &credentials)?;
+        let caller = from_request(context, policy, BodyCredentials::NONE, &credentials)?;
         Ok(Self::Known(caller))
     }
 
-    async fn resolve(self, route: &Route) -> Result<Caller, Rejection> {
+    async fn resolve(self, route: &Route, body: &BodyCredentials) -> Result<Caller, Rejection> {
         let (context, credentials) = match self {
             Self::Known(caller) => return Ok(caller),
             Self::ForwardAuth(context, credentials) => (context, credentials),
             Self::InBody(context) => {
-                context.inbound.body_credentials(&route.policy.scope)?;
-                let credentials = identify::verify_with_cached_keys(&context, &route.policy)?;
+                let credentials = identify::verify_with_cached_keys(&context, &route.policy, body)?;
                 (context, credentials)
             }
         };
 
         // The future is boxed, so that observers on other routes do not reserve memory for it.
-        let lookup = with_forward_auth(&context, route, &Destination::Any, credentials);
+        let lookup = with_forward_auth(&context, route, body, &Destination::Any, credentials);
         match Box::pin(lookup).await? {
             Identified::Caller(caller) => Ok(caller),
             // A rate limit says nothing about the request's credentials.

@@ -1,14 +1,18 @@
 //! Identifies an operation. The [`key`] and the [`caller`] select its record, the [`fingerprint`]
 //! and the [`other_headers`] tell a retry from another request, and the [`stamp`] lets a probe find
-//! it in the upstream.
+//! it in the upstream. [`coverage`] says which header enters which hash.
 
 pub mod caller;
+pub mod coverage;
 pub mod digest;
 pub mod echo;
 pub mod fingerprint;
+pub mod header_names;
+mod header_values;
 pub mod key;
 pub mod key_lookup;
 pub(crate) mod keyring;
 pub mod other_headers;
 pub mod parts;
+pub mod request;
 pub mod stamp;

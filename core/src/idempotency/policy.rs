@@ -224,12 +224,9 @@ pub struct ForwardAuth {
 pub struct CallerHeaders {
     /// Headers that are covered whatever their name. This list takes precedence over `exclude`.
     pub include: Vec<HeaderName>,
-    /// Headers that are left out despite their name. Besides those in `caller_headers.exclude`,
-    /// these are the headers that are already part of the fingerprint or carry the idempotency key.
-    pub exclude: Vec<HeaderName>,
-    /// Only the headers in `caller_headers.exclude`. These are also left out of the
+    /// Headers that are left out despite their name, also from the
     /// [other headers](super::identity::other_headers).
-    pub exempt: Vec<HeaderName>,
+    pub exclude: Vec<HeaderName>,
     /// Whether cookies are covered if the key source is `request-hash`, which uses the fingerprint
     /// as the key. Two users who send the same request then have the same key, and cookies may be
     /// all that tells them apart.
@@ -274,17 +271,9 @@ impl ScopeRules {
             .any(|source| matches!(source, ScopeSource::Jwt(_)))
     }
 
-    /// Returns whether `scope` lists a JWT, a client certificate or `forward-auth`, which the proxy
-    /// must verify before it knows the caller.
-    pub(crate) fn needs_verification(&self) -> bool {
-        self.sources.iter().any(|source| match source {
-            ScopeSource::Jwt(_) | ScopeSource::ClientCert | ScopeSource::ForwardAuth => true,
-            ScopeSource::Header(_)
-            | ScopeSource::TrustedHeader(_)
-            | ScopeSource::Cookie(_)
-            | ScopeSource::Query(_)
-            | ScopeSource::Body(_) => false,
-        })
+    /// Returns `forward_auth.headers`.
+    pub(crate) fn lookup_headers(&self) -> &[HeaderName] {
+        self.forward_auth.as_ref().map_or(&[], |auth| &auth.headers)
     }
 
     /// Returns the fields of the body that `scope` or `caller_headers.from_body` lists.

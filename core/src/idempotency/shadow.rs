@@ -18,10 +18,8 @@ pub use self::unmatched_paths::UnmatchedPaths;
 use super::{
     RequestHead,
     identity::{
-        caller::{Caller, RecordId},
         digest::Digest,
         fingerprint::{Fingerprint, MAX_DETECTED_JSON_BYTES, is_multipart, may_detect_json},
-        key::IdempotencyKey,
     },
     policy::{BodyFormat, FingerprintRules, Policy},
     protocol::{claim::ClaimRequest, decide::Decision, rejection::Rejection},
@@ -129,11 +127,10 @@ pub const LOG_TARGET: &str = "oncegate::shadow";
 /// The label used in place of a [`ShadowDecision::label`] if no decision could be predicted.
 pub const NOT_OBSERVED: &str = "not_observed";
 
-/// Derives the ID of a shadow record. Its namespace contains a newline, which no configured
-/// namespace can, so enforcing routes never read shadow records.
-pub fn record_id(namespace: &str, caller: &Caller, key: &IdempotencyKey) -> RecordId {
-    let shadow_namespace = format!("{namespace}\n{}", RouteName::SHADOW);
-    RecordId::derive(&shadow_namespace, caller, key)
+/// Returns the namespace of shadow records. It contains a newline, which no configured namespace
+/// can, so enforcing routes never read shadow records.
+pub fn namespace(configured: &str) -> String {
+    format!("{configured}\n{}", RouteName::SHADOW)
 }
 
 /// How much of a request body shadow mode keeps in memory. A body that is not buffered is hashed
@@ -244,6 +241,7 @@ mod tests {
 
     use super::*;
     use crate::idempotency::{
+        Caller, IdempotencyKey, RecordId,
         identity::caller::{BodyCredentials, VerifiedIdentity},
         protocol::decide::on_existing,
         record::{State, StoredRecord, UnknownReason},
@@ -381,7 +379,7 @@ mod tests {
         )
         .unwrap();
 
-        let shadow_id = record_id("oncegate", &caller, &key);
+        let shadow_id = RecordId::derive(&namespace("oncegate"), &caller, &key);
         let enforced_id = RecordId::derive("oncegate", &caller, &key);
         assert_ne!(shadow_id, enforced_id);
     }

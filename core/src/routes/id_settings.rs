@@ -176,7 +176,6 @@ fn add_scope(rules: &mut Values, scope: &ScopeRules) {
                 // These go into the caller tag.
                 include: _,
                 exclude: _,
-                exempt: _,
                 compares_cookies: _,
             },
     } = scope;

@@ -3,18 +3,20 @@
 use http::HeaderMap;
 use oncegate_core::{
     idempotency::{
-        Admission, Caller, CancelHeader, FieldSource, Fingerprint, IdempotencyKey, IdentityFailure,
-        Intent, InvalidRequest, PassthroughReason, Policy, RecordId, TokenRejection,
+        Admission, Caller, CancelHeader, ClaimRequest, FieldSource, Fingerprint, IdempotencyKey,
+        IdentifiedRequest, IdentityFailure, Intent, InvalidRequest, PassthroughReason, Policy,
+        RecordId, TokenRejection, WallMillis,
         identity::{
             caller::{
                 BodyCredentials, UpstreamIdentity, VerifiedIdentity, bearer_token,
-                compared_headers, credential_headers,
+                credential_headers,
             },
+            coverage::Hash,
             echo::Echo,
-            fingerprint::{format_of, selects_operation},
+            fingerprint::format_of,
+            header_names::selects_operation,
             key::KeyError,
             key_lookup::{KeyLookup, find_key},
-            other_headers::HeaderSelection,
             stamp::Insertion,
         },
         message::{JsonPointer, Message},
@@ -34,7 +36,6 @@ use super::{
 };
 use crate::{
     app::{ListenAddress, rejection_status, unsafe_text::printable},
-    cli::derive_id,
     config::{Settings, format_duration, format_size},
     jwt::{self, JwksSource, KeySet, Trust},
     plural::pluralize,
@@ -68,9 +69,9 @@ enum EarlyEnd {
     Rejected(Rejection),
     /// The proxy would forward the request unprotected, for this reason.
     PassedThrough { reason: String },
-    /// The proxy would send `auth_request` to learn the caller's ID (`forward-auth`). `explain`
+    /// The proxy would send a lookup to learn the caller's ID (`forward-auth`). `explain`
     /// does not send it, and the user has not passed the ID with `--identity`.
-    MissingIdentity { auth_request: String },
+    MissingIdentity,
 }
 
 impl From<Rejection> for EarlyEnd {
@@ -79,18 +80,10 @@ impl From<Rejection> for EarlyEnd {
     }
 }
 
-struct Operation {
-    caller: Caller,
-    record_id: RecordId,
-    intent: Intent,
-}
-
 struct Explainer<'s, 'r> {
     settings: &'s Settings,
     request: &'r ExplainRequest,
     route: &'s Route,
-    /// This is empty until the request is known to have a key.
-    body_credentials: BodyCredentials,
     text: String,
 }
 
@@ -101,7 +94,6 @@ pub(super) fn explain<'s>(settings: &'s Settings, request: &ExplainRequest) -> E
         settings,
         request,
         route: routed.route,
-        body_credentials: BodyCredentials::NONE.clone(),
         text: String::new(),
     };
 
@@ -232,56 +224,74 @@ impl<'s> Explainer<'s, '_> {
     fn add_operation(&mut self, key: IdempotencyKey) -> Result<Protected<'s>, EarlyEnd> {
         let request = self.request;
         let route = self.route;
-        let scope = &route.policy.scope;
+        let policy = &route.policy;
 
-        self.add_body_credentials(&key)?;
+        let body = self.add_body_credentials(&key)?;
+        let headers = body.headers(&request.headers);
         let Authenticated {
             mut credentials,
             token_note,
-        } = authenticate(self.settings, &route.policy, request, self.caller_headers())?;
+        } = authenticate(self.settings, policy, request, headers)?;
         self.add_request_values(&key);
 
-        if scope.forward_auth.is_some() {
-            credentials.upstream = self.assume_lookup()?;
+        if policy.scope.forward_auth.is_some() {
+            credentials.upstream = self.assume_lookup(headers)?;
         }
-        let operation = self.identify(&key, &credentials)?;
+        let caller = self.identify(&key, &body, &credentials)?;
+        let intent = request.cancel.intent(policy, &key, &caller);
+        let intent = intent.map_err(Rejection::from)?;
+        self.check_body_size()?;
 
-        if let Some(auth) = &scope.forward_auth
+        let (namespace, hash_key) = (
+            &self.settings.proxy.namespace,
+            &self.settings.store.hash_key,
+        );
+        let identified =
+            IdentifiedRequest::new(policy, headers, &key, &caller, namespace, hash_key);
+        self.add_protection();
+
+        if let Some(auth) = &policy.scope.forward_auth
             && credentials.upstream.is_some()
             && request.credentials.upstream.is_none()
         {
-            let auth_request = auth.request.to_string();
-            return Err(EarlyEnd::MissingIdentity { auth_request });
+            let text = format!(
+                "identified by forward-auth; `explain` does not send {}",
+                auth.request
+            );
+            self.add_caller(&text, identified);
+            return Err(EarlyEnd::MissingIdentity);
         }
 
-        self.add_protection();
-        let caller = self.describe_caller(&operation.caller, &credentials);
-        self.add_caller(&caller);
+        self.add_caller(
+            &self.describe_caller(&caller, &body, &credentials),
+            identified,
+        );
         if let Some(note) = token_note {
             self.unlabelled_line(note);
         }
-        self.add_fingerprint();
-        self.add_other_headers(&key, &operation.caller);
-        self.line("record ID", operation.record_id.to_string());
-        if operation.intent == Intent::Cancel {
+        self.add_hashes(identified);
+        if intent == Intent::Cancel {
             self.line("cancel", CANCEL_NOTE);
         }
 
         Ok(Protected {
             route,
+            record_id: identified.id,
             key,
-            record_id: operation.record_id,
-            body_credentials: self.body_credentials.clone(),
+            body_credentials: body,
         })
     }
 
     /// Returns the ID that the proxy would take from a `forward-auth` lookup that succeeds. Without
     /// `--identity`, it is a placeholder, with which the remaining checks can still be made.
-    fn assume_lookup(&mut self) -> Result<Option<UpstreamIdentity>, Rejection> {
+    fn assume_lookup(
+        &mut self,
+        headers: &HeaderMap,
+    ) -> Result<Option<UpstreamIdentity>, Rejection> {
         // This fails on a repeated `Authorization` header.
-        bearer_token(self.caller_headers())?;
+        bearer_token(headers)?;
 
-        if credential_headers(&self.route.policy, self.caller_headers()).is_empty() {
+        if credential_headers(&self.route.policy, headers).is_empty() {
             self.line("lookup", NO_CREDENTIAL_NOTE);
             return Ok(None);
         }
@@ -291,25 +301,21 @@ impl<'s> Explainer<'s, '_> {
     }
 
     /// Reads the credentials in the body, and names the headers that its fields stand for.
-    fn add_body_credentials(&mut self, key: &IdempotencyKey) -> Result<(), Rejection> {
+    fn add_body_credentials(&mut self, key: &IdempotencyKey) -> Result<BodyCredentials, Rejection> {
         let request = self.request;
         let policy = &self.route.policy;
         if !policy.scope.reads_body() {
-            return Ok(());
+            return Ok(BodyCredentials::NONE.clone());
         }
-
-        let limit = policy.max_request_body;
-        if request.body.len() as u64 > limit {
-            return Err(Rejection::RequestTooLarge { limit });
-        }
+        self.check_body_size()?;
 
         let fields = self.route.read_fields(&request.head(), &request.body);
-        self.body_credentials = BodyCredentials::read(&policy.scope, key, &fields)?;
+        let body = BodyCredentials::read(&policy.scope, key, &fields)?;
 
         let describe = |BodyHeader { name, field }: &BodyHeader| {
             if request.headers.contains_key(name) {
                 format!("{name} is sent as a header")
-            } else if self.caller_headers().contains_key(name) {
+            } else if body.headers(&request.headers).contains_key(name) {
                 format!("{name} is taken from {field}")
             } else {
                 format!("{name} is absent, and so is {field}")
@@ -318,11 +324,15 @@ impl<'s> Explainer<'s, '_> {
         let from_body = &policy.scope.caller_headers.from_body;
         let lines: Vec<String> = from_body.iter().map(describe).collect();
         self.lines("from_body", &lines);
-        Ok(())
+        Ok(body)
     }
 
-    fn caller_headers(&self) -> &HeaderMap {
-        self.body_credentials.headers(&self.request.headers)
+    fn check_body_size(&self) -> Result<(), Rejection> {
+        let limit = self.route.policy.max_request_body;
+        if self.request.body.len() as u64 > limit {
+            return Err(Rejection::RequestTooLarge { limit });
+        }
+        Ok(())
     }
 
     fn add_request_values(&mut self, key: &IdempotencyKey) {
@@ -350,43 +360,26 @@ impl<'s> Explainer<'s, '_> {
     fn identify(
         &self,
         key: &IdempotencyKey,
+        body: &BodyCredentials,
         credentials: &VerifiedIdentity,
-    ) -> Result<Operation, EarlyEnd> {
-        let request = self.request;
-        let route = self.route;
-        let policy = &route.policy;
-        let head = request.head();
+    ) -> Result<Caller, EarlyEnd> {
+        let (route, head, cancel) = (self.route, self.request.head(), self.request.cancel);
 
-        let identified = derive_id::caller_and_id(
-            self.settings,
-            policy,
+        let caller = Caller::identify(
+            &route.policy.scope,
             head.headers,
             head.query(),
-            &self.body_credentials,
+            body,
             credentials,
-            key,
         );
-        let (caller, record_id) = match identified.map_err(Rejection::from) {
-            Ok(identified) => identified,
-            Err(cause) if route.forwards_unidentified(&head, request.cancel, key, &cause) => {
-                let reason = describe_passthrough(PassthroughReason::NoCaller, policy);
-                return Err(EarlyEnd::PassedThrough { reason });
+        match caller.map_err(Rejection::from) {
+            Ok(caller) => Ok(caller),
+            Err(cause) if route.forwards_unidentified(&head, cancel, key, &cause) => {
+                let reason = describe_passthrough(PassthroughReason::NoCaller, &route.policy);
+                Err(EarlyEnd::PassedThrough { reason })
             }
-            Err(cause) => return Err(request.cancel.on_unidentified(cause).into()),
-        };
-        let intent = request.cancel.intent(policy, key, &caller);
-        let intent = intent.map_err(Rejection::from)?;
-
-        let limit = policy.max_request_body;
-        if request.body.len() as u64 > limit {
-            return Err(Rejection::RequestTooLarge { limit }.into());
+            Err(cause) => Err(cancel.on_unidentified(cause).into()),
         }
-
-        Ok(Operation {
-            caller,
-            record_id,
-            intent,
-        })
     }
 
     /// Says that the request is protected, and names the proxy's further conditions, which
@@ -408,12 +401,12 @@ impl<'s> Explainer<'s, '_> {
     }
 
     /// Adds the `description` of the caller, and the headers that a retry must repeat.
-    fn add_caller(&mut self, description: &str) {
+    fn add_caller(&mut self, description: &str, request: IdentifiedRequest<'_>) {
         self.line("caller", description);
 
         // Tenant and credential headers that `scope` does not list are not part of the record ID. A
         // retry that changes one finds the record, but is rejected.
-        let compared = compared_headers(&self.route.policy.scope, self.caller_headers());
+        let compared = request.select().names(Hash::CallerTag);
         if !compared.is_empty() {
             let names = list(&compared);
             let status = self.route.policy.conflict_status.as_u16();
@@ -425,7 +418,12 @@ impl<'s> Explainer<'s, '_> {
 
     /// Describes which of the credentials listed in `scope` identify the caller, without revealing
     /// their values.
-    fn describe_caller(&self, caller: &Caller, credentials: &VerifiedIdentity) -> String {
+    fn describe_caller(
+        &self,
+        caller: &Caller,
+        body: &BodyCredentials,
+        credentials: &VerifiedIdentity,
+    ) -> String {
         let rules = &self.route.policy.scope;
         if rules.sources.is_empty() {
             return "all requests count as one caller (scope = [])".to_owned();
@@ -434,7 +432,7 @@ impl<'s> Explainer<'s, '_> {
         let present: Vec<&ScopeSource> = rules
             .sources
             .iter()
-            .filter(|source| self.has_credential(source, credentials))
+            .filter(|source| self.has_credential(source, body, credentials))
             .collect();
         if present.is_empty() {
             return "anonymous: requests without credentials count as one caller \
@@ -455,43 +453,33 @@ impl<'s> Explainer<'s, '_> {
 
     /// Returns whether the request has a credential in `source`, by trying to identify the caller
     /// with that source alone.
-    fn has_credential(&self, source: &ScopeSource, credentials: &VerifiedIdentity) -> bool {
+    fn has_credential(
+        &self,
+        source: &ScopeSource,
+        body: &BodyCredentials,
+        credentials: &VerifiedIdentity,
+    ) -> bool {
         let rules = ScopeRules {
             sources: vec![source.clone()],
             ..ScopeRules::default()
         };
         let head = self.request.head();
-        Caller::identify(
-            &rules,
-            head.headers,
-            head.query(),
-            &self.body_credentials,
-            credentials,
-        )
-        .is_ok()
+        Caller::identify(&rules, head.headers, head.query(), body, credentials).is_ok()
     }
 
-    fn add_fingerprint(&mut self) {
-        let request = self.request;
-        let policy = &self.route.policy;
+    fn add_hashes(&mut self, identified: IdentifiedRequest<'_>) {
+        let Self { request, route, .. } = *self;
 
-        let fingerprint = Fingerprint::compute(&policy.fingerprint, &request.head(), &request.body)
-            .keyed(&self.settings.store.hash_key);
-        self.line("fingerprint", hex::encode(fingerprint.0));
-        let inputs = fingerprint_inputs(policy, request);
+        let fingerprint =
+            Fingerprint::compute(&route.policy.fingerprint, &request.head(), &request.body);
+        let hashes = ClaimRequest::new(identified, fingerprint, route.name.clone(), WallMillis(0));
+        self.line("fingerprint", hex::encode(hashes.fingerprint.0));
+        let inputs = fingerprint_inputs(identified, request);
         self.unlabelled_line(format!("covers {inputs}"));
-    }
 
-    fn add_other_headers(&mut self, key: &IdempotencyKey, caller: &Caller) {
-        let selection = HeaderSelection {
-            policy: &self.route.policy,
-            headers: self.caller_headers(),
-            key,
-            caller,
-            hash_key: &self.settings.store.hash_key,
-        };
-        let lines = other_headers::lines(selection);
-        self.lines("headers", &lines);
+        self.lines("may differ", &other_headers::exemptions(identified));
+        self.lines("headers", &other_headers::lines(identified, &hashes));
+        self.line("record ID", hashes.id.to_string());
     }
 
     fn add_early_end(&mut self, early_end: EarlyEnd) {
@@ -501,15 +489,11 @@ impl<'s> Explainer<'s, '_> {
                 self.line("protected", format!("rejected: {reason}"));
             }
             EarlyEnd::PassedThrough { reason } => self.line("protected", format!("no: {reason}")),
-            EarlyEnd::MissingIdentity { auth_request } => self.add_missing_identity(&auth_request),
+            EarlyEnd::MissingIdentity => self.add_missing_identity(),
         }
     }
 
-    fn add_missing_identity(&mut self, auth_request: &str) {
-        self.add_protection();
-        self.add_caller(&format!(
-            "identified by forward-auth; `explain` does not send {auth_request}"
-        ));
+    fn add_missing_identity(&mut self) {
         if self.request.cancel != CancelHeader::Absent {
             self.line("cancel", CANCEL_NOTE);
         }
@@ -685,18 +669,14 @@ fn describe_echo(pointer: &JsonPointer, request: &ExplainRequest) -> String {
     }
 }
 
-fn fingerprint_inputs(policy: &Policy, request: &ExplainRequest) -> String {
-    let rules = &policy.fingerprint;
+fn fingerprint_inputs(identified: IdentifiedRequest<'_>, request: &ExplainRequest) -> String {
+    let rules = &identified.policy.fingerprint;
     let mut parts = vec!["method, host, path and query, Content-Type, Content-Encoding".to_owned()];
 
-    // Besides the configured headers, a fingerprint always covers those that select an operation,
-    // such as `SOAPAction` or a method override.
-    let mut headers = rules.headers.clone();
-    for name in request.headers.keys() {
-        if selects_operation(name.as_str()) && !headers.contains(name) {
-            headers.push(name.clone());
-        }
-    }
+    // A configured header counts even by its absence.
+    let mut selectors = identified.select().names(Hash::Fingerprint);
+    selectors.retain(|name| selects_operation(name.as_str()) && !rules.headers.contains(name));
+    let headers = Vec::from_iter(rules.headers.iter().chain(selectors));
     if !headers.is_empty() {
         parts.push(list(&headers));
     }

@@ -1,25 +1,45 @@
 //! Says what happens to a later request that differs from the explained one only in headers that
 //! belong to neither the caller nor the fingerprint.
 
+use std::collections::BTreeMap;
+
 use http::{HeaderName, header};
 use oncegate_core::idempotency::{
-    Policy,
-    identity::other_headers::{ComparedNames, HeaderSelection},
+    ClaimRequest, IdentifiedRequest, Policy,
+    identity::coverage::Hash,
     policy::{InFlight, OnUnknown},
 };
 
 use super::policy_summary::list;
 
+/// Returns a line for each reason for which some of the request's headers enter no hash.
+pub(super) fn exemptions(request: IdentifiedRequest<'_>) -> Vec<String> {
+    let mut by_reason = BTreeMap::<_, Vec<_>>::new();
+    for name in request.headers.keys() {
+        if let Err(reason) = request.coverage(name) {
+            by_reason.entry(reason).or_default().push(name);
+        }
+    }
+
+    let lines = by_reason.iter();
+    lines
+        .map(|(reason, names)| format!("{}: {reason}", list(names)))
+        .collect()
+}
+
 /// Returns no line if the request's record would remember nothing.
-pub(super) fn lines(selection: HeaderSelection<'_>) -> Vec<String> {
-    let Some(hashes) = selection.hash() else {
+pub(super) fn lines(request: IdentifiedRequest<'_>, claim: &ClaimRequest) -> Vec<String> {
+    let Some(hashes) = claim.other_headers else {
         return Vec::new();
     };
-    let policy = selection.policy;
-    let ComparedNames { operation, user } = selection.names();
+    let (policy, selection) = (request.policy, request.select());
+    let operation = selection.names(Hash::Operation);
+    let user = [Hash::User, Hash::Session, Hash::Credentials]
+        .map(|hash| selection.names(hash))
+        .concat();
 
     let mut lines = Vec::new();
-    if selection.key.is_request_hash() {
+    if request.key.is_request_hash() {
         let hash = hex::encode(hashes.operation.values);
         let (names, change) = if operation.is_empty() {
             ("no header".to_owned(), "adds one")
@@ -32,7 +52,6 @@ pub(super) fn lines(selection: HeaderSelection<'_>) -> Vec<String> {
             "a request that {change} executes, and ends this window (see caller_headers.exclude)"
         ));
         lines.push(before_completion(policy));
-        lines.push("headers that describe the client, a hop or one attempt may differ".to_owned());
     } else if !operation.is_empty() {
         let status = policy.mismatch_status.as_u16();
         let names = list(&operation);

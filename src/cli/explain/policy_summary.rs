@@ -113,7 +113,6 @@ fn caller_lines(rules: &ScopeRules) -> Vec<String> {
             CallerHeaders {
                 include: _,
                 exclude: _,
-                exempt: _,
                 compares_cookies: _,
                 // The line `from_body` shows these, with what the request has of each.
                 from_body: _,

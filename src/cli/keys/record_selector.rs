@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, ops::RangeInclusive, path::PathBuf};
 use http::HeaderMap;
 use oncegate_core::{
     idempotency::{
-        Fields, IdempotencyKey, Message, RecordId,
+        Caller, Fields, IdempotencyKey, IdentifiedRequest, Message, RecordId,
         identity::caller::{
             BodyCredentials, CallerError, UpstreamIdentity, VerifiedIdentity, VerifiedToken,
             bearer_token,
@@ -244,11 +244,11 @@ impl RecordSelector {
 
         let Message { headers, query, .. } = *request;
         credentials.token = decode_token(body.headers(headers));
-        match derive_id::caller_and_id(settings, policy, headers, query, &body, &credentials, &key)
-        {
-            Ok((_caller, record_id)) => Ok(record_id),
-            Err(error) => Err(describe_caller_error(&error, &policy.scope)),
-        }
+        let caller = Caller::identify(&policy.scope, headers, query, &body, &credentials)
+            .map_err(|error| describe_caller_error(&error, &policy.scope))?;
+
+        let (namespace, hash_key) = (&settings.proxy.namespace, &settings.store.hash_key);
+        Ok(IdentifiedRequest::new(policy, headers, &key, &caller, namespace, hash_key).id)
     }
 
     /// Combines the values of `--key` and, with `key.per_path`, the path, as `route` does.

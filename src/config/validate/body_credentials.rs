@@ -4,7 +4,7 @@
 use http::{HeaderName, header};
 use oncegate_core::idempotency::{
     FieldSource, Policy, ProbePlan,
-    identity::fingerprint::selects_operation,
+    identity::header_names::selects_operation,
     message::{BodyField, request::is_same_name},
     policy::{BodyHeader, KeyRules, Mode, ScopeSource, Uniqueness, probe_plan::Placeholder},
     protocol::cancel::CANCEL_HEADER,

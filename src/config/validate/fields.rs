@@ -3,7 +3,7 @@
 use http::HeaderName;
 use oncegate_core::idempotency::{
     FieldSource,
-    identity::fingerprint::selects_operation,
+    identity::header_names::selects_operation,
     policy::{BodyFormat, ScopeSource},
 };
 

@@ -4,7 +4,7 @@
 use http::HeaderName;
 use oncegate_core::idempotency::{
     FieldSource,
-    identity::caller::is_credential_header,
+    identity::header_names::is_credential_header,
     message::{ParseSourceError, request::is_same_name},
     policy::ReferenceSource,
     record::details::{MAX_REFERENCES, MAX_SOURCE_LEN},

@@ -3,7 +3,7 @@
 
 use http::{Method, header};
 use oncegate_core::idempotency::policy::{
-    BodyHeader, CallerHeaders, ForwardAuth, KeyRules, KeySource, ScopeRules, ScopeSource,
+    BodyHeader, CallerHeaders, ForwardAuth, KeyRules, ScopeRules, ScopeSource,
 };
 
 use super::{Credentials, body_credentials, distinct_values};
@@ -198,19 +198,6 @@ fn check_caller_headers(rules: &Rules, sink: &mut Sink) {
     }
 }
 
-/// Returns whether `source` identifies one user, unlike an API key that several users may share.
-/// Caller tags depend on the result.
-fn identifies_user(source: &ScopeSource) -> bool {
-    match source {
-        ScopeSource::Header(_) | ScopeSource::Query(_) | ScopeSource::Body(_) => false,
-        ScopeSource::Cookie(_)
-        | ScopeSource::TrustedHeader(_)
-        | ScopeSource::Jwt(_)
-        | ScopeSource::ClientCert
-        | ScopeSource::ForwardAuth => true,
-    }
-}
-
 /// Chooses the headers outside `scope` that are hashed into the caller tag, so that a retry in
 /// which one differs is rejected.
 ///
@@ -222,26 +209,24 @@ fn choose_caller_headers(
     from_body: Vec<BodyHeader>,
 ) -> CallerHeaders {
     // The fingerprint may omit the field that stands for a header, so that header is never exempt.
-    let mut exempt = distinct_values(&rules.caller_headers.exclude);
-    exempt.retain(|name| from_body.iter().all(|header| header.name != name));
-
-    // Fingerprint headers and key headers are already compared as part of the request.
-    let mut exclude = exempt.clone();
-    exclude.extend(distinct_values(&rules.fingerprint.headers));
-    exclude.extend(key.headers().cloned());
+    let mut exclude = distinct_values(&rules.caller_headers.exclude);
+    exclude.retain(|name| from_body.iter().all(|header| header.name != name));
 
     // With `request-hash`, two users of one API key who send identical requests get the same
     // record. Unless `scope` tells users apart, their cookies may be the only difference. The
     // cookies are therefore compared, so that one user does not get the other's response.
-    let tells_users_apart = find_in_scope(rules, identifies_user).is_some();
-    let compares_cookies = key.sources.contains(&KeySource::RequestHash)
-        && !tells_users_apart
-        && !exclude.contains(&header::COOKIE);
+    let tells_users_apart = find_in_scope(rules, |source| source.proof().identifies_user).is_some();
+    let fingerprinted = distinct_values(&rules.fingerprint.headers);
+    let exempts_cookies = exclude
+        .iter()
+        .chain(&fingerprinted)
+        .chain(key.headers())
+        .any(|name| name == header::COOKIE);
+    let compares_cookies = key.has_request_hash() && !tells_users_apart && !exempts_cookies;
 
     CallerHeaders {
         include: distinct_values(&rules.caller_headers.include),
         exclude,
-        exempt,
         compares_cookies,
         from_body,
     }
@@ -256,7 +241,7 @@ mod tests {
     fn verified_sources_still_identify_a_user() {
         for source in [ScopeSource::Jwt("sub".to_owned()), ScopeSource::ClientCert] {
             assert!(
-                identifies_user(&source),
+                source.proof().identifies_user,
                 "{source}: this changes caller tags; see \"Frozen values\" in docs/upgrading.md"
             );
         }

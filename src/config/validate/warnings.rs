@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use oncegate_core::{
     idempotency::{
         FieldSource,
-        identity::caller::is_tool_header,
+        identity::header_names::{Kind, Name},
         policy::{Mode, ScopeSource, risk::Risk},
     },
     routes::{AllOff, Overlaps, Reachability, Route},
@@ -141,7 +141,7 @@ fn check_jwks(section: &Jwt, source: &JwksSource, sink: &mut Sink) {
 fn check_tool_headers(file: &ConfigFile, sink: &mut Sink) {
     for entry in file.all_rules().flat_map(|rules| &rules.scope.value) {
         if let ScopeSource::Header(name) | ScopeSource::TrustedHeader(name) = &entry.value
-            && is_tool_header(name)
+            && Name::new(name).is(Kind::Tool)
         {
             let message = format!("`{name}` changes between attempts, so a retry executes again");
             let hint = "remove it from `scope`";

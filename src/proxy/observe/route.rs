@@ -8,9 +8,8 @@ use std::{
 use http::{HeaderMap, Method, StatusCode};
 use oncegate_core::{
     idempotency::{
-        Claim, RecordId, RequestDetails, RouteName,
+        Claim, IdentifiedRequest, RecordId, RequestDetails, RouteName,
         effect::Effect,
-        identity::other_headers::HeaderSelection,
         record::details::References,
         shadow::{FirstOutcome, LOG_TARGET, NOT_OBSERVED, ShadowDecision},
     },
@@ -83,7 +82,7 @@ impl RouteObservations {
     }
 
     /// Counts a `claim` that is about to execute, if it has replaced another operation's record.
-    pub(crate) fn record_claim(&self, claim: &Claim, headers: HeaderSelection<'_>) {
+    pub(crate) fn record_claim(&self, claim: &Claim, request: IdentifiedRequest<'_>) {
         let Some(previous) = &claim.previous else {
             return;
         };
@@ -93,7 +92,7 @@ impl RouteObservations {
 
         let names = previous
             .other_headers()
-            .map(|first| headers.changed_headers(first));
+            .map(|first| request.select().changed_headers(first));
 
         let changed = &mut self.state.lock().changed_headers;
         changed.requests += 1;

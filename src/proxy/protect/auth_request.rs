@@ -7,7 +7,10 @@ use http::{HeaderMap, HeaderName, Request, Response, StatusCode, header, request
 use oncegate_core::{
     idempotency::{
         NotStored, Policy, RouteName,
-        identity::caller,
+        identity::{
+            caller,
+            header_names::{Kind, Name},
+        },
         message::request::filter_headers,
         policy::{AuthorizeRequest, Mode},
     },
@@ -149,6 +152,7 @@ fn redirect_target(head: &response::Parts, endpoint: &AuthorizeRequest) -> Optio
 pub(super) fn build(
     context: &RequestContext,
     policy: &Policy,
+    caller_headers: &HeaderMap,
     endpoint: &AuthorizeRequest,
 ) -> Result<request::Parts, AuthError> {
     let RequestContext {
@@ -159,7 +163,7 @@ pub(super) fn build(
     } = context;
     let cannot_forward = || AuthError::failed("the client's credentials cannot be forwarded");
 
-    let head = with_credentials(&inbound.parts, inbound.caller_headers(), policy, endpoint)
+    let head = with_credentials(&inbound.parts, caller_headers, policy, endpoint)
         .ok_or_else(cannot_forward)?;
     inbound
         .rewrite_for_upstream(proxy, config, head, headers::RequestKind::Protected)
@@ -193,8 +197,8 @@ pub(super) fn with_credentials(
     let is_included = |name: &HeaderName| {
         *name == header::COOKIE
             || credentials.contains_key(name)
-            || caller::is_client_header(name)
-            || caller::is_tool_header(name)
+            || Name::new(name).is(Kind::Client)
+            || Name::new(name).is(Kind::Tool)
             || headers::is_forwarding(name)
     };
     head.headers = filter_headers(caller_headers, is_included);

@@ -236,9 +236,9 @@ impl Execution {
                 parent_span: access.span.as_parent(),
                 observed: context.proxy.observations.prepare(
                     operation.route,
-                    operation.key,
+                    operation.request.key,
                     &operation.claim_request,
-                    operation.caller.is_verified(),
+                    operation.request.caller.is_verified(),
                 ),
             },
             verification: probe::verification::prepare(operation, claim),

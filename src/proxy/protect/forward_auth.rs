@@ -3,7 +3,9 @@
 use std::{borrow::Cow, collections::HashMap, time::Duration};
 
 use bytes::Bytes;
-use http::{HeaderName, HeaderValue, Request, StatusCode, header, request::Parts, response};
+use http::{
+    HeaderMap, HeaderName, HeaderValue, Request, StatusCode, header, request::Parts, response,
+};
 use http_body_util::{BodyExt, Limited};
 use oncegate_core::{
     idempotency::{
@@ -56,6 +58,7 @@ pub(super) enum Lookup {
 pub(super) async fn look_up(
     context: &RequestContext,
     route: &Route,
+    headers: &HeaderMap,
     destination: &Destination,
     settings: &ForwardAuth,
 ) -> Result<Lookup, Rejection> {
@@ -78,8 +81,8 @@ pub(super) async fn look_up(
         }
     };
 
-    let mut head =
-        auth_request::build(context, &route.policy, &settings.request).map_err(no_response)?;
+    let mut head = auth_request::build(context, &route.policy, headers, &settings.request)
+        .map_err(no_response)?;
     negotiate_body(&mut head, settings).map_err(no_response)?;
 
     let cache = &context.config.identities;
@@ -144,7 +147,7 @@ pub(super) async fn look_up(
 
     // An ID that was obtained without credentials, such as "guest", does not distinguish callers.
     // It is therefore neither used nor cached.
-    if caller::credential_headers(&route.policy, context.inbound.caller_headers()).is_empty() {
+    if caller::credential_headers(&route.policy, headers).is_empty() {
         return Ok(Lookup::Accepted(None));
     }
 

@@ -9,7 +9,9 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use oncegate_core::{
     idempotency::{
         Caller, IdentityFailure, Policy, Rejection, TokenRejection,
-        identity::caller::{VerifiedIdentity, bearer_token, signed::is_ntlm},
+        identity::caller::{
+            BodyCredentials, VerifiedIdentity, VerifiedToken, bearer_token, signed::is_ntlm,
+        },
     },
     routes::Route,
 };
@@ -21,7 +23,11 @@ use super::{
 };
 use crate::{
     jwt::{Verifier, VerifyError},
-    proxy::{access_log::AccessLog, error::LoggedOut, request::RequestContext},
+    proxy::{
+        access_log::AccessLog,
+        error::LoggedOut,
+        request::{RequestContext, request_head},
+    },
     upstream::Destination,
 };
 
@@ -38,25 +44,36 @@ pub(crate) enum Identified {
 pub(crate) async fn identify(
     context: &RequestContext,
     route: &Route,
+    body: &BodyCredentials,
     destination: &Destination,
     access: &mut AccessLog,
 ) -> Result<Identified, Rejection> {
     let policy = &route.policy;
 
-    // No lookup is sent for a request whose body has unusable credentials.
-    context.inbound.body_credentials(&policy.scope)?;
-    let verified = verify_credentials(context, policy).await?;
+    // This may wait for a JWKS refresh.
+    let token = match token_to_verify(context, policy, body)? {
+        Some(UnverifiedToken { token, verifier }) => Some(verifier.verify(token).await?),
+        None => None,
+    };
+    let verified = with_certificate(context, token);
 
     if policy.scope.forward_auth.is_some() {
         let started = Instant::now();
 
         // The future is boxed, so that requests on other routes do not reserve memory for it.
-        let result = Box::pin(with_forward_auth(context, route, destination, verified)).await;
+        let result = Box::pin(with_forward_auth(
+            context,
+            route,
+            body,
+            destination,
+            verified,
+        ))
+        .await;
         access.timings.upstream += started.elapsed();
         return result;
     }
 
-    let caller = from_request(context, policy, &verified)?;
+    let caller = from_request(context, policy, body, &verified)?;
     warn_if_unverified_jwt(&caller);
     Ok(Identified::Caller(caller))
 }
@@ -66,6 +83,7 @@ pub(crate) async fn identify(
 pub(crate) async fn with_forward_auth(
     context: &RequestContext,
     route: &Route,
+    body: &BodyCredentials,
     destination: &Destination,
     mut verified: VerifiedIdentity,
 ) -> Result<Identified, Rejection> {
@@ -75,72 +93,50 @@ pub(crate) async fn with_forward_auth(
         // The token is not needed here. `bearer_token` is called because it fails on a repeated
         // `Authorization` header, of which the upstream might use one value for the lookup and
         // another for the operation.
-        bearer_token(context.inbound.caller_headers())?;
+        let headers = body.headers(&context.inbound.parts.headers);
+        bearer_token(headers)?;
 
-        match forward_auth::look_up(context, route, destination, settings).await? {
+        match forward_auth::look_up(context, route, headers, destination, settings).await? {
             Lookup::Accepted(identity) => verified.upstream = identity,
             Lookup::Denied(response) => return Ok(Identified::Denied(response)),
             Lookup::LoggedOut(logged_out) => return Ok(Identified::LoggedOut(logged_out)),
         }
     }
 
-    let caller = from_request(context, policy, &verified)?;
+    let caller = from_request(context, policy, body, &verified)?;
     Ok(Identified::Caller(caller))
 }
 
 pub(crate) fn from_request(
     context: &RequestContext,
     policy: &Policy,
+    body: &BodyCredentials,
     verified: &VerifiedIdentity,
 ) -> Result<Caller, Rejection> {
-    let parts = &context.inbound.parts;
-    let query = parts.uri.query().unwrap_or_default();
-
-    Ok(Caller::identify(
-        &policy.scope,
-        &parts.headers,
-        query,
-        context.inbound.body_credentials(&policy.scope)?,
-        verified,
-    )?)
+    let head = request_head(&context.inbound);
+    Caller::identify(&policy.scope, head.headers, head.query(), body, verified).map_err(Into::into)
 }
 
-/// Returns the request's verified credentials. May wait for a JWKS refresh.
-///
-/// # Errors
-/// Fails if a required token is missing or invalid, or the verification keys are unavailable.
-async fn verify_credentials(
-    context: &RequestContext,
-    policy: &Policy,
-) -> Result<VerifiedIdentity, Rejection> {
-    let token = match token_to_verify(context, policy)? {
-        Some(UnverifiedToken { token, verifier }) => Some(verifier.verify(token).await?),
-        None => None,
-    };
-
-    Ok(VerifiedIdentity {
-        token,
-        certificate: context.client.certificate().cloned(),
-        upstream: None,
-    })
-}
-
-/// Like [`verify_credentials`], but never waits for a JWKS refresh. Shadow mode uses this to avoid
-/// delaying requests.
+/// Returns the request's verified credentials, without waiting for a JWKS refresh. Shadow mode uses
+/// this to avoid delaying requests.
 pub(crate) fn verify_with_cached_keys(
     context: &RequestContext,
     policy: &Policy,
+    body: &BodyCredentials,
 ) -> Result<VerifiedIdentity, Rejection> {
-    let token = match token_to_verify(context, policy)? {
+    let token = match token_to_verify(context, policy, body)? {
         Some(UnverifiedToken { token, verifier }) => Some(verifier.verify_cached(token)?),
         None => None,
     };
+    Ok(with_certificate(context, token))
+}
 
-    Ok(VerifiedIdentity {
+fn with_certificate(context: &RequestContext, token: Option<VerifiedToken>) -> VerifiedIdentity {
+    VerifiedIdentity {
         token,
         certificate: context.client.certificate().cloned(),
         upstream: None,
-    })
+    }
 }
 
 struct UnverifiedToken<'a> {
@@ -152,12 +148,13 @@ struct UnverifiedToken<'a> {
 fn token_to_verify<'a>(
     context: &'a RequestContext,
     policy: &Policy,
+    body: &'a BodyCredentials,
 ) -> Result<Option<UnverifiedToken<'a>>, Rejection> {
     if !policy.scope.requires_jwt() {
         return Ok(None);
     }
 
-    let Some(token) = bearer_token(context.inbound.caller_headers())? else {
+    let Some(token) = bearer_token(body.headers(&context.inbound.parts.headers))? else {
         return Err(Rejection::CallerUnverified(TokenRejection::Missing));
     };
 

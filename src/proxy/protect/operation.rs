@@ -6,8 +6,8 @@ use bytes::Bytes;
 use http::{HeaderValue, Version};
 use oncegate_core::{
     idempotency::{
-        Caller, ClaimRequest, IdempotencyKey, Intent, RecordId, Rejection, RequestDetails, Stamp,
-        identity::{echo::Echo, other_headers::HeaderSelection, stamp::Insertion},
+        ClaimRequest, IdentifiedRequest, Intent, Rejection, RequestDetails, Stamp,
+        identity::{echo::Echo, stamp::Insertion},
         record::{
             details::{Reference, References},
             reference,
@@ -41,8 +41,7 @@ const BODY_HASH_BYTES: usize = 4;
 pub(super) struct Operation<'a> {
     pub(super) context: &'a RequestContext,
     pub(super) route: &'a Arc<Route>,
-    pub(super) key: &'a IdempotencyKey,
-    pub(super) caller: Caller,
+    pub(super) request: IdentifiedRequest<'a>,
     pub(super) intent: Intent,
     pub(super) claim_request: ClaimRequest,
     pub(super) body: Bytes,
@@ -68,8 +67,7 @@ impl<'a> Operation<'a> {
     pub(super) async fn read(
         context: &'a RequestContext,
         route: &'a Arc<Route>,
-        key: &'a IdempotencyKey,
-        caller: &Caller,
+        request: IdentifiedRequest<'a>,
         upload: &mut impl Upload,
         parsed: Option<Box<ParsedBody>>,
         access: &mut AccessLog,
@@ -77,21 +75,19 @@ impl<'a> Operation<'a> {
         let policy = &route.policy;
         let proxy = &context.proxy;
 
-        let intent = context.cancel.intent(policy, key, caller)?;
-
-        let namespace = &context.config.settings.namespace;
-        let id = RecordId::derive(namespace, caller, key).keyed(&proxy.hash_key);
-        access.record_id = Some(id);
+        let intent = context.cancel.intent(policy, request.key, request.caller)?;
+        access.record_id = Some(request.id);
 
         let parsed = match parsed {
             Some(parsed) => *parsed,
             None => {
                 let body = read_body(context, policy.max_request_body, upload, access).await?;
-                ParsedBody::parse(context, route, key, body).await?
+                ParsedBody::parse(context, route, request.key, body).await?
             }
         };
         let ParsedBody {
             bytes: body,
+            credentials: _,
             fingerprint,
             fingerprint_with_body,
             references,
@@ -104,22 +100,12 @@ impl<'a> Operation<'a> {
         let stamped_field = policy.stamp.as_ref().filter(|_| stamp_insertion.is_some());
         let stamp = stamped_field.map(|field| Stamp::new(field, random_token().0));
 
-        let other_headers = proxy.other_headers(route, &context.inbound, key, caller);
-        let caller_tag = caller.tag_for(key, &policy.scope, &context.inbound.parts.headers);
         let claim_request = ClaimRequest {
-            id,
-            fingerprint: fingerprint.keyed(&proxy.hash_key),
-            caller: caller_tag.keyed(&proxy.hash_key),
-            other_headers: other_headers.hash(),
-            route: route.name.clone(),
-            started_at: timestamp::now(),
             details: Some(collect_details(context, route, references, stamp, access)),
-            lease: policy.lease,
-            retention: policy.retention,
-            window: key.window(&policy.key),
             upload_time,
+            ..ClaimRequest::new(request, fingerprint, route.name.clone(), timestamp::now())
         };
-        proxy.log_parts(route, &context.inbound, other_headers, &claim_request);
+        proxy.log_parts(route, &context.inbound, request, &claim_request);
 
         let body_hash = fingerprint_with_body.and_then(|fingerprint| {
             let hash = fingerprint.keyed(&proxy.hash_key);
@@ -129,8 +115,7 @@ impl<'a> Operation<'a> {
         Ok(Self {
             context,
             route,
-            key,
-            caller: caller.clone(),
+            request,
             intent,
             claim_request,
             body,
@@ -143,11 +128,6 @@ impl<'a> Operation<'a> {
 
     pub(super) fn metrics(&self) -> &'a RouteMetrics {
         self.context.config.route_metrics(self.route)
-    }
-
-    pub(super) fn other_headers(&self) -> HeaderSelection<'_> {
-        let RequestContext { proxy, inbound, .. } = self.context;
-        proxy.other_headers(self.route, inbound, self.key, &self.caller)
     }
 
     /// Returns the hash of [`Self::echo`], which is stored with the response.
@@ -209,42 +189,23 @@ fn collect_details(
 
 #[cfg(test)]
 pub(super) mod tests {
-    use http::{HeaderMap, header::AUTHORIZATION, request::Parts};
     use oncegate_core::idempotency::{
-        HashKey, StoreKey,
-        identity::caller::BodyCredentials,
-        message::JsonPointer,
-        policy::{BodyFormat, ScopeRules},
-        samples,
+        HashKey, RecordId, StoreKey, message::JsonPointer, policy::BodyFormat, samples,
     };
 
     use super::*;
-    use crate::{
-        proxy::{
-            body::CheckedBody,
-            protect::identify::{Identified, identify},
-            samples::{Fixture, Options, head},
-        },
-        upstream::Destination,
+    use crate::proxy::{
+        body::CheckedBody,
+        samples::{Fixture, Options, head},
     };
 
     /// Returns a request without a body for the record of [`samples::claim`].
     pub(in crate::proxy::protect) fn operation(fixture: &Fixture) -> Operation<'_> {
-        let (everyone, no_headers) = (ScopeRules::default(), HeaderMap::new());
-        let caller = Caller::identify(
-            &everyone,
-            &no_headers,
-            "",
-            BodyCredentials::NONE,
-            &Default::default(),
-        );
-
         Operation {
-            caller: caller.unwrap(),
+            request: fixture.identified(fixture.route()),
             context: &fixture.context,
             probe_values: None,
             route: fixture.route(),
-            key: &fixture.key,
             intent: Intent::Execute,
             claim_request: samples::claim_request(&fixture.route().policy),
             body: Bytes::new(),
@@ -254,26 +215,13 @@ pub(super) mod tests {
         }
     }
 
-    fn head_with_credential() -> Parts {
-        let mut head = head();
-        let credential = HeaderValue::from_static("Bearer alice");
-        head.headers.insert(AUTHORIZATION, credential);
-        head
-    }
-
-    async fn read<'a>(fixture: &'a Fixture, route: &'a Arc<Route>) -> (Caller, Operation<'a>) {
-        let Fixture { context, key, .. } = fixture;
-        let access = &mut fixture.access_log();
-
-        let identified = identify(context, route, &Destination::Any, access).await;
-        let Ok(Identified::Caller(caller)) = identified else {
-            panic!("the caller should be identified");
-        };
-
+    async fn read<'a>(fixture: &'a Fixture, route: &'a Arc<Route>) -> Operation<'a> {
         let body = body::full(Bytes::from_static(br#"{"id":1}"#));
         let upload = &mut CheckedBody::new(body, Version::HTTP_11);
-        let operation = Operation::read(context, route, key, &caller, upload, None, access).await;
-        (caller, operation.unwrap())
+        let (request, access) = (fixture.identified(route), &mut fixture.access_log());
+
+        let operation = Operation::read(&fixture.context, route, request, upload, None, access);
+        operation.await.unwrap()
     }
 
     /// Returns the name and the value of each hash that is stored for a fixed request.
@@ -282,14 +230,14 @@ pub(super) mod tests {
             hash_key: Some(hash_key),
             ..Options::default()
         };
-        let fixture = Fixture::with_options(head_with_credential(), options).await;
+        let fixture = Fixture::with_options(head(), options).await;
 
         let mut route = Route::clone(fixture.route());
         route.policy.fingerprint.body = BodyFormat::None;
         route.policy.fingerprint.echo = Some(JsonPointer::parse("/id").unwrap());
         let route = Arc::new(route);
 
-        let (_, operation) = read(&fixture, &route).await;
+        let operation = read(&fixture, &route).await;
         let request = &operation.claim_request;
         let to_vec = |hash: Option<HeaderValue>| hash.unwrap().as_bytes().to_vec();
         [
@@ -316,11 +264,11 @@ pub(super) mod tests {
     /// With another ID, a retry would not find the record that an earlier version has stored.
     #[tokio::test]
     async fn record_id_is_derived_from_the_namespace() {
-        let fixture = Fixture::new(head_with_credential()).await;
-        let (caller, operation) = read(&fixture, fixture.route()).await;
+        let fixture = Fixture::new(head()).await;
+        let operation = read(&fixture, fixture.route()).await;
 
         let namespace = &fixture.context.config.settings.namespace;
-        let id = RecordId::derive(namespace, &caller, &fixture.key);
+        let id = RecordId::derive(namespace, &fixture.caller, &fixture.key);
         assert_eq!(operation.claim_request.id, id);
     }
 }

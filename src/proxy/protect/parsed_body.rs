@@ -6,7 +6,11 @@ use bytes::Bytes;
 use oncegate_core::{
     idempotency::{
         FieldSource, Fields, Fingerprint, IdempotencyKey, Message, Rejection, RequestHead,
-        identity::{echo::Echo, stamp::Insertion},
+        identity::{
+            caller::{BodyCredentialError, BodyCredentials},
+            echo::Echo,
+            stamp::Insertion,
+        },
         policy::{BodyFormat, FingerprintRules},
         record::{details::Reference, reference},
     },
@@ -21,6 +25,7 @@ use crate::{
 /// A complete request body, and the values that depend on it.
 pub(crate) struct ParsedBody {
     pub(super) bytes: Bytes,
+    pub(super) credentials: Result<BodyCredentials, BodyCredentialError>,
     pub(super) fingerprint: Fingerprint,
     /// A second fingerprint that covers the body, if the route's does not.
     pub(super) fingerprint_with_body: Option<Fingerprint>,
@@ -53,7 +58,6 @@ impl ParsedBody {
                 &Message::request(&head, &bytes),
                 route.operation_fields(&bytes),
             );
-            inbound.keep_body_credentials(&route.policy.scope, &key, &fields);
             Self::new(&route, &head, &key, bytes.clone(), &fields)
         })
         .await
@@ -93,6 +97,7 @@ impl ParsedBody {
 
         Self {
             bytes,
+            credentials: BodyCredentials::read(&policy.scope, key, fields),
             fingerprint: Fingerprint::from_fields(rules, head, fields),
             fingerprint_with_body,
             references: reference::collect(&policy.reference, head, fields, key),

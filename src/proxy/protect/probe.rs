@@ -26,7 +26,7 @@ pub(crate) mod verification;
 
 use std::sync::Arc;
 
-use http::request::Parts;
+use http::{HeaderMap, request::Parts};
 use oncegate_core::{
     idempotency::{
         Overload, ProbePlan, StoredResponse,
@@ -187,8 +187,8 @@ async fn find_proof(
         });
     };
 
-    let inbound = &context.inbound;
-    let probed = run_for_client(proxy, config, inbound, route, subject, Some(&permit), wait).await;
+    let client = (&*context.inbound, operation.request.headers);
+    let probed = run_for_client(proxy, config, client, route, subject, Some(&permit), wait).await;
 
     // The control's verdict is kept only for the report and the metrics. If it was "executed",
     // `probed.outcome` is already a failure.
@@ -265,7 +265,7 @@ struct Probed {
 async fn run_for_client(
     proxy: &Proxy,
     config: &ConfigSnapshot,
-    inbound: &InboundHead,
+    (inbound, caller_headers): (&InboundHead, &HeaderMap),
     route: &Arc<Route>,
     subject: Subject,
     permit: Option<&UpstreamPermit>,
@@ -286,7 +286,7 @@ async fn run_for_client(
         memory: &proxy.memory,
         route,
         head: &inbound.parts,
-        caller_headers: inbound.caller_headers(),
+        caller_headers,
         rewrite,
         trace: None,
     };

@@ -7,12 +7,9 @@
 use std::time::Duration;
 
 use http::StatusCode;
-use oncegate_core::{
-    idempotency::{
-        Overload, Rejection, StoredResponse, policy::AuthorizeRequest,
-        protocol::acquire::UpstreamNeed, record::response::BODY_HASH_HEADER,
-    },
-    routes::Route,
+use oncegate_core::idempotency::{
+    Overload, Rejection, StoredResponse, policy::AuthorizeRequest, protocol::acquire::UpstreamNeed,
+    record::response::BODY_HASH_HEADER,
 };
 use tokio::time::Instant;
 
@@ -30,7 +27,6 @@ use crate::{
             self, Reply,
             content_coding::{self, DecodedBody},
         },
-        request::RequestContext,
     },
     telemetry::metrics::RouteEvent,
     upstream::{Destination, WaitState},
@@ -56,7 +52,7 @@ pub(super) async fn replay(
     let Operation { context, route, .. } = *operation;
 
     if let Some(endpoint) = &route.policy.replay.authorize {
-        match Box::pin(authorize_when_up(context, route, endpoint, wait, access)).await? {
+        match Box::pin(authorize_when_up(operation, endpoint, wait, access)).await? {
             Authorization::Granted => {}
             Authorization::Denied(denial) => {
                 access.cause =
@@ -112,12 +108,12 @@ pub(super) async fn replay(
 }
 
 async fn authorize_when_up(
-    context: &RequestContext,
-    route: &Route,
+    operation: &Operation<'_>,
     endpoint: &AuthorizeRequest,
     mut wait: WaitState,
     access: &mut AccessLog,
 ) -> Result<Authorization, ProxyError> {
+    let Operation { context, route, .. } = *operation;
     let upstream = &context.config.upstream;
     let log = access.call_log();
 
@@ -130,7 +126,7 @@ async fn authorize_when_up(
         let _permit = context.route_permit(route)?;
 
         let started = Instant::now();
-        let result = authorize(context, route, &wait.destination(upstream), endpoint, &log).await;
+        let result = authorize(operation, &wait.destination(upstream), endpoint, &log).await;
         access.timings.upstream += started.elapsed();
 
         match result {
@@ -144,13 +140,13 @@ async fn authorize_when_up(
 }
 
 async fn authorize(
-    context: &RequestContext,
-    route: &Route,
+    operation: &Operation<'_>,
     destination: &Destination,
     endpoint: &AuthorizeRequest,
     log: &CallLog,
 ) -> Result<Authorization, ProxyError> {
-    let head = auth_request::build(context, &route.policy, endpoint)
+    let Operation { context, route, .. } = *operation;
+    let head = auth_request::build(context, &route.policy, operation.request.headers, endpoint)
         .map_err(|error| report_failure(endpoint, &error, log))?;
 
     let is_denial = |status: StatusCode| status >= StatusCode::BAD_REQUEST;

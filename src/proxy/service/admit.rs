@@ -269,7 +269,6 @@ async fn admit_with_body(
         let routed = config.routes.admit(&head, Some(&fields));
 
         let (buffered, parsed) = if let Admission::Protect(key) = &routed.admission {
-            inbound.keep_body_credentials(&routed.route.policy.scope, key, &fields);
             let mut parsed = ParsedBody::new(routed.route, &head, key, body.clone(), &fields);
             parsed.upload_time = upload_time;
             (None, Some(Box::new(parsed)))

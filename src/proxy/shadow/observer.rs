@@ -10,8 +10,9 @@ use bytes::BytesMut;
 use oncegate_core::{
     idempotency::{
         Admission, Caller, CancelHeader, Claim, ClaimRequest, Decision, Disposition, Expect,
-        Fields, Fingerprint, IdempotencyKey, Record, Rejection, RequestHead, StoredRecord,
-        SwapResult,
+        Fields, Fingerprint, IdempotencyKey, IdentifiedRequest, Record, Rejection, RequestHead,
+        StoredRecord, SwapResult,
+        identity::caller::BodyCredentials,
         protocol::{decide, turns::Turns},
         shadow::{self, ShadowDecision},
     },
@@ -67,27 +68,27 @@ impl Observer {
         request: Result<PendingRequest, Rejection>,
         forwarded: oneshot::Receiver<Forwarded>,
     ) {
-        let built = match request {
-            Ok(pending) => self.build_claim(pending).await,
+        let identified = match request {
+            Ok(pending) => self.identify(pending).await,
             Err(rejection) => Err(NoClaim::Rejected(rejection)),
         };
-        let BuiltClaim {
-            mut claim,
-            key,
-            caller,
-        } = match built {
-            Ok(built) => built,
-            Err(no_claim) => {
-                self.record_unclaimed(no_claim, forwarded).await;
-                return;
-            }
+        let (parsed, caller, upload_time) = match identified {
+            Ok(identified) => identified,
+            Err(no_claim) => return self.record_unclaimed(no_claim, forwarded).await,
         };
+
+        let key = &parsed.key;
+        let headers = parsed.credentials.headers(&self.inbound.parts.headers);
+        let namespace = shadow::namespace(&self.config.settings.namespace);
+        let (policy, hash_key) = (&self.route.policy, &self.proxy.hash_key);
+        let request = IdentifiedRequest::new(policy, headers, key, &caller, &namespace, hash_key);
+        let mut claim = self.new_claim(request, parsed.fingerprint, upload_time);
 
         let observations = self.config.observations(&self.route);
         let observed =
             self.proxy
                 .observations
-                .prepare(&self.route, &key, &claim, caller.is_verified());
+                .prepare(&self.route, key, &claim, caller.is_verified());
 
         let refusal = match self.claim_in_turn(&mut claim).await {
             Ok(refusal) => refusal,
@@ -103,10 +104,7 @@ impl Observer {
 
         let prediction = match refusal {
             None => {
-                let headers = self
-                    .proxy
-                    .other_headers(&self.route, &self.inbound, &key, &caller);
-                observations.record_claim(&claim, headers);
+                observations.record_claim(&claim, request);
                 self.store_outcome(&claim, forwarded.disposition).await;
                 ShadowDecision::Execute
             }
@@ -265,7 +263,11 @@ impl Observer {
         }
     }
 
-    async fn build_claim(&self, request: PendingRequest) -> Result<BuiltClaim, NoClaim> {
+    /// Also returns how long the body took to arrive.
+    async fn identify(
+        &self,
+        request: PendingRequest,
+    ) -> Result<(Parsed, Caller, Duration), NoClaim> {
         let upload_started = Instant::now();
 
         // If the upload failed or the upstream stopped reading it, there is no fingerprint.
@@ -275,15 +277,14 @@ impl Observer {
         };
         let upload_time = upload_started.elapsed();
 
-        let KeyAndFingerprint { key, fingerprint } =
-            self.key_and_fingerprint(request.identity.key, body).await?;
+        let parsed = self.parse(request.identity.key, body).await?;
 
         // An unidentified caller matters only now that the request is known to have a key.
         let unidentified = |cause| {
             let head = request::request_head(&self.inbound);
             if self
                 .route
-                .forwards_unidentified(&head, CancelHeader::Absent, &key, &cause)
+                .forwards_unidentified(&head, CancelHeader::Absent, &parsed.key, &cause)
             {
                 NoClaim::NoKey
             } else {
@@ -291,28 +292,29 @@ impl Observer {
             }
         };
         let pending_caller = request.identity.caller.map_err(unidentified)?;
-        let resolved = pending_caller.resolve(&self.route).await;
-        let caller = resolved.map_err(unidentified)?;
+        let resolving = pending_caller.resolve(&self.route, &parsed.credentials);
+        let caller = resolving.await.map_err(unidentified)?;
 
-        let claim = self.new_claim(&caller, &key, fingerprint, upload_time);
-        Ok(BuiltClaim { claim, key, caller })
+        Ok((parsed, caller, upload_time))
     }
 
     /// Computes the request's fingerprint. Without a `known_key`, also looks for the key in `body`.
-    async fn key_and_fingerprint(
+    async fn parse(
         &self,
         known_key: Option<IdempotencyKey>,
         body: ObservedBody,
-    ) -> Result<KeyAndFingerprint, NoClaim> {
+    ) -> Result<Parsed, NoClaim> {
         let policy = &self.route.policy;
 
         match body {
             ObservedBody::Hashed(hasher) => {
                 let head = request::request_head(&self.inbound);
-                let fingerprint = hasher.fingerprint(&policy.fingerprint, &head);
-                // The bytes were not kept, so only the head can have supplied the key.
-                let key = known_key.ok_or(NoClaim::NoKey)?;
-                Ok(KeyAndFingerprint { key, fingerprint })
+                Ok(Parsed {
+                    // The bytes were not kept, so only the head can have supplied the key.
+                    key: known_key.ok_or(NoClaim::NoKey)?,
+                    credentials: BodyCredentials::NONE.clone(),
+                    fingerprint: hasher.fingerprint(&policy.fingerprint, &head),
+                })
             }
             // The reservation keeps the bytes in the memory budget until they have been parsed.
             ObservedBody::Buffered(bytes, _reservation) => self.parse_body(known_key, bytes).await,
@@ -332,7 +334,7 @@ impl Observer {
         &self,
         known_key: Option<IdempotencyKey>,
         body: BytesMut,
-    ) -> Result<KeyAndFingerprint, NoClaim> {
+    ) -> Result<Parsed, NoClaim> {
         let route = Arc::clone(&self.route);
         let inbound = Arc::clone(&self.inbound);
         let length = body.len();
@@ -344,10 +346,13 @@ impl Observer {
                 Some(key) => key,
                 None => key_in_body(&route, &head, &fields)?,
             };
-            inbound.keep_body_credentials(&route.policy.scope, &key, &fields);
 
-            let fingerprint = Fingerprint::from_fields(&route.policy.fingerprint, &head, &fields);
-            Ok(KeyAndFingerprint { key, fingerprint })
+            let credentials = BodyCredentials::read(&route.policy.scope, &key, &fields);
+            Ok(Parsed {
+                key,
+                credentials: credentials.map_err(|error| NoClaim::Rejected(error.into()))?,
+                fingerprint: Fingerprint::from_fields(&route.policy.fingerprint, &head, &fields),
+            })
         };
 
         let parsed = blocking::run_parser(length, parse).await;
@@ -358,47 +363,22 @@ impl Observer {
 
     fn new_claim(
         &self,
-        caller: &Caller,
-        key: &IdempotencyKey,
+        request: IdentifiedRequest<'_>,
         fingerprint: Fingerprint,
         upload_time: Duration,
     ) -> Claim {
-        let policy = &self.route.policy;
-        let other_headers = self
-            .proxy
-            .other_headers(&self.route, &self.inbound, key, caller);
-
-        let request = ClaimRequest {
-            id: shadow::record_id(&self.config.settings.namespace, caller, key),
-            fingerprint,
-            caller: caller.tag_for(key, &policy.scope, &self.inbound.parts.headers),
-            other_headers: other_headers.hash(),
-            route: self.route.name.clone(),
-            started_at: timestamp::now(),
-            details: None,
-            lease: policy.lease,
-            retention: policy.retention,
-            window: key.window(&policy.key),
+        let route = &self.route;
+        let enforced = ClaimRequest {
             upload_time,
+            ..ClaimRequest::new(request, fingerprint, route.name.clone(), timestamp::now())
         };
+        self.proxy
+            .log_parts(route, &self.inbound, request, &enforced);
 
         // A shadow claim is never renewed, so `claim_request` extends its lease to `max_execution`.
         let max_execution = self.config.upstream.settings().max_execution;
-        let shadow_request = shadow::claim_request(request, policy, max_execution);
-
-        let hmac_request = shadow_request.keyed(&self.proxy.hash_key);
-        self.proxy
-            .log_parts(&self.route, &self.inbound, other_headers, &hmac_request);
-
-        let taken_over_record = None;
-        hmac_request.to_claim(random_token(), taken_over_record)
+        shadow::claim_request(enforced, &route.policy, max_execution).to_claim(random_token(), None)
     }
-}
-
-struct BuiltClaim {
-    claim: Claim,
-    key: IdempotencyKey,
-    caller: Caller,
 }
 
 /// Why no shadow claim is attempted.
@@ -410,8 +390,9 @@ enum NoClaim {
     NotObserved(Cause),
 }
 
-struct KeyAndFingerprint {
+struct Parsed {
     key: IdempotencyKey,
+    credentials: BodyCredentials,
     fingerprint: Fingerprint,
 }
 

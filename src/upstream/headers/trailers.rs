@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use http::{Extensions, HeaderMap, HeaderName, request};
 use oncegate_core::idempotency::{
-    identity::fingerprint::selects_operation,
+    identity::header_names::selects_operation,
     message::request::{filter_headers, is_same_name},
 };
 

@@ -25,7 +25,8 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method};
 use libfuzzer_sys::{fuzz_mutator, fuzz_target, fuzzer_mutate};
 use oncegate_core::{
     idempotency::{
-        Admission, Caller, Fingerprint, Policy, RecordId, RequestHead, RouteName,
+        Admission, Caller, ClaimRequest, Fingerprint, HashKey, IdentifiedRequest, Policy, RequestHead, RouteName,
+        WallMillis,
         identity::caller::{BodyCredentials, VerifiedIdentity},
         message::JsonPointer,
         policy::{Anonymous, BodyFormat, Mode, ScopeSource},
@@ -243,13 +244,13 @@ impl Request {
         };
 
         let policy = &routed.route.policy;
+        let fingerprint = black_box(Fingerprint::compute(&policy.fingerprint, &head, &self.body));
         let unverified = VerifiedIdentity::default();
         if let Ok(caller) = Caller::identify(&policy.scope, head.headers, head.query(), BodyCredentials::NONE, &unverified)
         {
-            black_box(RecordId::derive("fuzz", &caller, &key));
-            black_box(caller.tag_for(&key, &policy.scope, head.headers));
+            let request = IdentifiedRequest::new(policy, head.headers, &key, &caller, "fuzz", &HashKey::PLAIN);
+            black_box(ClaimRequest::new(request, fingerprint, routed.route.name.clone(), WallMillis(0)));
         }
-        black_box(Fingerprint::compute(&policy.fingerprint, &head, &self.body));
     }
 }
 

@@ -16,11 +16,11 @@
 
 mod body;
 mod credential;
-mod header_names;
-mod headers;
 mod jwt;
 mod jwt_subject;
-mod sharing;
+mod outgoing;
+mod proof;
+mod role;
 pub mod signed;
 mod trusted_headers;
 mod verified;
@@ -30,26 +30,24 @@ use std::{fmt, str::FromStr};
 use hex::FromHex;
 use http::{HeaderMap, HeaderName, header};
 
-pub(crate) use self::headers::is_caller_header;
+pub(crate) use self::role::Role;
 pub use self::{
     body::{BodyCredentialError, BodyCredentials, renewable_fields},
     credential::{all_cookies, bearer_token},
-    header_names::{is_client_header, is_credential_header, is_csrf_header, is_tool_header},
-    headers::{compared_headers, credential_headers, with_query_credentials},
+    outgoing::{credential_headers, with_query_credentials},
+    proof::Proof,
+    role::compared_headers,
     trusted_headers::{PeerTrust, strip_untrusted_headers},
     verified::{ClaimValue, ClientCertificate, UpstreamIdentity, VerifiedIdentity, VerifiedToken},
 };
-pub(super) use self::{
-    credential::cookies,
-    header_names::{TOOL_HEADERS, is_common},
-    headers::compared_values,
-    sharing::Sharing,
-};
+pub(super) use self::{credential::cookies, proof::Sharing};
 use self::{
     credential::{Credential, ScopeValue, scope_values},
     jwt::{Issuer, stable_issuer},
 };
-use super::{digest::Digest, key::IdempotencyKey, keyring::HashKey};
+use super::{
+    digest::Digest, header_values::compared_values, key::IdempotencyKey, keyring::HashKey,
+};
 use crate::idempotency::policy::{Anonymous, ForwardAuth, ScopeRules, ScopeSource, Uniqueness};
 
 /// Frozen: see `docs/upgrading.md`.
@@ -89,7 +87,12 @@ impl CallerTag {
     }
 
     #[must_use]
-    fn with_headers(self, rules: &ScopeRules, names: &[&HeaderName], headers: &HeaderMap) -> Self {
+    pub(super) fn with_headers(
+        self,
+        rules: &ScopeRules,
+        names: &[&HeaderName],
+        headers: &HeaderMap,
+    ) -> Self {
         let mut digest = Digest::new(TAG_DOMAIN);
         digest.part(b"with headers").part(&self.0);
 
@@ -103,7 +106,7 @@ impl CallerTag {
     }
 
     #[must_use]
-    fn with_cookies(self, headers: &HeaderMap) -> Self {
+    pub(super) fn with_cookies(self, headers: &HeaderMap) -> Self {
         let cookies = all_cookies(headers);
 
         let mut digest = Digest::new(TAG_DOMAIN);
@@ -129,6 +132,18 @@ impl CallerDigests {
     fn add_to_both(&mut self, part: &[u8]) {
         self.id.part(part);
         self.tag.part(part);
+    }
+
+    fn add_values(&mut self, values: &[ScopeValue<'_>]) {
+        self.add_to_both(b"sources");
+        self.id.number(values.len());
+        self.tag.number(values.len());
+
+        for value in values {
+            self.add_to_both(value.source.kind().as_bytes());
+            self.add_to_both(value.source.name().as_bytes());
+            self.add_credential(&value.credential);
+        }
     }
 
     /// Adds one credential. The ID gets only what stays the same when the credential is renewed.
@@ -195,13 +210,13 @@ pub struct Caller {
     /// signature, only the user or signer is hashed, so a retry with a new credential finds the
     /// same record.
     identity: CallerId,
-    /// The hash of the full credentials and of the [`compared_headers`]. A response is replayed
-    /// only if this equals the hash in its record.
-    tag: CallerTag,
+    /// The hash of the full credentials in `scope`. A record's tag also covers the
+    /// [`compared_headers`].
+    pub(super) tag: CallerTag,
     by_unverified_jwt: bool,
     is_verified: bool,
     has_trusted_header: bool,
-    sharing: Sharing,
+    pub(super) sharing: Sharing,
     uniqueness: Uniqueness,
 }
 
@@ -247,122 +262,53 @@ impl Caller {
         verified: &VerifiedIdentity,
     ) -> Result<Self, CallerError> {
         let headers = body.headers(headers);
-        let mut caller = Self::from_scope(rules, headers, query, body, verified)?;
+        let values = scope_values(rules, headers, query, body, verified)?;
+
+        let mut digests = CallerDigests::new();
+        if rules.sources.is_empty() {
+            digests.add_to_both(b"everyone");
+        } else if !values.is_empty() {
+            digests.add_values(&values);
+        } else {
+            body.confirm_absence()?;
+
+            // Any cookie could be a login session, and logged-in users must not be treated as one
+            // caller.
+            match rules.anonymous {
+                Anonymous::Share if !headers.contains_key(header::COOKIE) => {
+                    digests.add_to_both(b"anonymous");
+                }
+                Anonymous::Share | Anonymous::Reject => return Err(CallerError::Unknown),
+            }
+        }
 
         // If `forward-auth` identified the user, the tag covers the endpoint that was asked. At
         // another endpoint, the same user ID can belong to another user.
+        let mut tag = CallerTag(digests.tag.finish());
         if let Some(auth) = &rules.forward_auth
             && verified.upstream.is_some()
         {
-            caller.tag = caller.tag.with_endpoint(auth);
+            tag = tag.with_endpoint(auth);
         }
 
-        let compared = compared_headers(rules, headers);
-        if !compared.is_empty() {
-            caller.tag = caller.tag.with_headers(rules, &compared, headers);
-        }
-
-        Ok(caller)
-    }
-
-    /// Identifies the caller by the entries of `scope` alone.
-    fn from_scope(
-        rules: &ScopeRules,
-        headers: &HeaderMap,
-        query: &str,
-        body: &BodyCredentials,
-        verified: &VerifiedIdentity,
-    ) -> Result<Self, CallerError> {
-        if rules.sources.is_empty() {
-            return Ok(Self::shared("everyone", rules.uniqueness));
-        }
-
-        let values = scope_values(rules, headers, query, body, verified)?;
-        if !values.is_empty() {
-            return Ok(Self::from_values(&values, rules.uniqueness));
-        }
-
-        body.confirm_absence()?;
-        match rules.anonymous {
-            Anonymous::Reject => Err(CallerError::Unknown),
-            // Any cookie could be a login session, and logged-in users must not be treated as one
-            // caller.
-            Anonymous::Share if headers.contains_key(header::COOKIE) => Err(CallerError::Unknown),
-            Anonymous::Share => Ok(Self::shared("anonymous", rules.uniqueness)),
-        }
-    }
-
-    /// Returns a caller derived from `name` instead of from credentials. All requests assigned to
-    /// it share one set of idempotency keys.
-    fn shared(name: &str, uniqueness: Uniqueness) -> Self {
-        let mut digests = CallerDigests::new();
-        digests.add_to_both(name.as_bytes());
-
-        Self {
+        let has = |is_wanted: fn(&ScopeValue<'_>) -> bool| values.iter().any(is_wanted);
+        Ok(Self {
             identity: CallerId(digests.id.finish()),
-            tag: CallerTag(digests.tag.finish()),
-            by_unverified_jwt: false,
-            is_verified: false,
-            has_trusted_header: false,
-            sharing: Sharing::Credential,
-            uniqueness,
-        }
-    }
-
-    fn from_values(values: &[ScopeValue<'_>], uniqueness: Uniqueness) -> Self {
-        let mut digests = CallerDigests::new();
-        digests.add_to_both(b"sources");
-        digests.id.number(values.len());
-        digests.tag.number(values.len());
-
-        for value in values {
-            digests.add_to_both(value.source.kind().as_bytes());
-            digests.add_to_both(value.source.name().as_bytes());
-            digests.add_credential(&value.credential);
-        }
-
-        let by_unverified_jwt = values
-            .iter()
-            .any(|value| matches!(value.credential, Credential::UnverifiedJwt { .. }));
-        let is_verified = values.iter().any(|value| value.credential.is_verified());
-        let has_trusted_header = values
-            .iter()
-            .any(|value| matches!(value.source, ScopeSource::TrustedHeader(_)));
-
-        Self {
-            identity: CallerId(digests.id.finish()),
-            tag: CallerTag(digests.tag.finish()),
-            by_unverified_jwt,
-            is_verified,
-            has_trusted_header,
-            sharing: Sharing::of(values),
-            uniqueness,
-        }
+            tag,
+            by_unverified_jwt: has(|value| {
+                matches!(value.credential, Credential::UnverifiedJwt { .. })
+            }),
+            is_verified: has(|value| value.source.proof().is_verified),
+            has_trusted_header: has(|value| matches!(value.source, ScopeSource::TrustedHeader(_))),
+            sharing: Sharing::of(&values),
+            uniqueness: rules.uniqueness,
+        })
     }
 
     /// Returns the caller's ID, which is the same for all JWTs of one user and all signatures of
     /// one signer.
     pub fn id(&self) -> CallerId {
         self.identity
-    }
-
-    /// Returns the tag for the record of `key`.
-    ///
-    /// A `request-hash` key is computed from the request, so two users whom `scope` does not tell
-    /// apart can have the same one. Their cookies may still differ. If the route compares cookies,
-    /// the tag for such a key covers them too, so that one user does not receive the other's
-    /// response.
-    pub fn tag_for(
-        &self,
-        key: &IdempotencyKey,
-        rules: &ScopeRules,
-        headers: &HeaderMap,
-    ) -> CallerTag {
-        if rules.caller_headers.compares_cookies && key.is_request_hash() {
-            self.tag.with_cookies(headers)
-        } else {
-            self.tag
-        }
     }
 
     /// Returns whether a verified JWT, a client certificate or `forward-auth` identified the
@@ -373,10 +319,6 @@ impl Caller {
 
     pub(crate) fn has_trusted_header(&self) -> bool {
         self.has_trusted_header
-    }
-
-    pub(super) fn sharing(&self) -> Sharing {
-        self.sharing
     }
 
     /// Returns whether the caller was identified by an unverified JWT.

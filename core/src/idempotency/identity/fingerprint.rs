@@ -19,12 +19,16 @@ use self::body::HashedAs;
 pub(crate) use self::body::{MAX_DETECTED_JSON_BYTES, may_detect_json};
 pub(super) use self::content_type::ContentType;
 pub use self::{body::format_of, content_type::has_json_type};
-use super::{digest::Digest, keyring::HashKey};
+use super::{
+    digest::Digest,
+    header_names::{Kind, Name, selects_operation},
+    keyring::HashKey,
+};
 use crate::idempotency::{
     RequestHead,
     message::{
         FieldSource, Fields, Message,
-        request::{is_same_name, normalize_authority, trim_ows},
+        request::{normalize_authority, trim_ows},
         xml,
     },
     policy::{BodyFormat, FingerprintRules},
@@ -196,41 +200,13 @@ pub(crate) fn is_multipart(headers: &HeaderMap) -> bool {
     ContentType::from_headers(headers).boundary().is_some()
 }
 
-/// Headers that some frameworks use in place of the request method.
-/// Frozen: see `docs/upgrading.md`.
-const METHOD_OVERRIDES: [&str; 3] = [
-    "x-http-method-override",
-    "x-http-method",
-    "x-method-override",
-];
-
-/// Headers that name one of several operations at the same URL: those of Next.js Server Actions,
-/// SOAP 1.1 (§6.1.1) and AWS's JSON protocols. Frozen: see `docs/upgrading.md`.
-const OPERATION_HEADERS: [&str; 3] = ["next-action", "soapaction", "x-amz-target"];
-
-/// Returns whether the lowercase header `name` is a method override or names the operation. Such a
-/// header is part of every fingerprint.
-pub fn selects_operation(name: &str) -> bool {
-    let names_operation = OPERATION_HEADERS
-        .iter()
-        .any(|canonical| is_same_name(canonical, name));
-
-    names_operation || is_method_override(name)
-}
-
-fn is_method_override(name: &str) -> bool {
-    METHOD_OVERRIDES
-        .iter()
-        .any(|canonical| is_same_name(canonical, name))
-}
-
 /// Returns the valid methods in all method override headers, in uppercase.
 ///
 /// Every list element is included, because some frameworks use the first and others the last.
 pub(crate) fn overriding_methods(headers: &HeaderMap) -> impl Iterator<Item = Method> + '_ {
     headers
         .keys()
-        .filter(|name| is_method_override(name.as_str()))
+        .filter(|name| Name::new(name).is(Kind::MethodOverride))
         .flat_map(|name| headers.get_all(name))
         .flat_map(|value| value.as_bytes().split(|&byte| byte == b','))
         .map(|element| element.trim_ascii().to_ascii_uppercase())

@@ -3,7 +3,7 @@
 //! A key is one value from the client, several *combined* values, or the request's fingerprint
 //! (`request-hash`).
 
-use std::{fmt, time::Duration};
+use std::fmt;
 
 use http::{HeaderMap, HeaderName};
 use sfv::{BareItemFromInput, KeyRef, Parser, visitor::ParameterVisitor};
@@ -133,20 +133,14 @@ impl IdempotencyKey {
         self.text.starts_with(REQUEST_HASH_PREFIX)
     }
 
-    /// Returns whether two users cannot have chosen this key by coincidence: one of its parts
-    /// contains a random UUID, is a ULID, or is 32 hexadecimal digits.
-    pub(super) fn is_random(&self) -> bool {
+    /// Returns whether one of the key's parts contains a random UUID, is a ULID, or is 32
+    /// hexadecimal digits. This is only a guess, because a hash of the body can look the same.
+    pub(super) fn looks_random(&self) -> bool {
         self.parts().map(str::as_bytes).any(|part| {
             let is_hex = || part.len() == 32 && part.iter().all(u8::is_ascii_hexdigit);
 
             contains_random_uuid(part) || ((is_ulid(part) || is_hex()) && has_letter(part))
         })
-    }
-
-    /// Returns how long the completed record of a `request-hash` key is kept (`key.window`).
-    /// Returns `None` for any other key, whose record is kept for the route's retention.
-    pub fn window(&self, rules: &KeyRules) -> Option<Duration> {
-        self.is_request_hash().then_some(rules.window)
     }
 
     /// Appends `part` to this key, forming a combined key.
@@ -540,7 +534,6 @@ mod tests {
         let sent = IdempotencyKey::parse(b"a", &rules).unwrap();
         let derived = IdempotencyKey::request_hash(&[0; 32]);
 
-        assert_eq!(sent.window(&rules), None);
-        assert_eq!(derived.window(&rules), Some(rules.window));
+        assert!(!sent.is_request_hash() && derived.is_request_hash());
     }
 }

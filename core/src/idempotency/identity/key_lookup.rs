@@ -105,7 +105,8 @@ pub fn leaves_hash_absent(rules: &KeyRules, cause: &Rejection) -> bool {
 /// Returns whether the head alone shows that `request-hash` is absent. If `scope` needs more than
 /// the head, the proxy finds that out later, when it identifies the caller.
 fn has_no_caller(policy: &Policy, head: &RequestHead<'_>) -> bool {
-    if policy.scope.needs_verification() || policy.scope.reads_body() {
+    let mut sources = policy.scope.sources.iter();
+    if sources.any(|source| source.proof().is_verified) || policy.scope.reads_body() {
         return false;
     }
 

@@ -178,7 +178,7 @@ impl MacKey {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::idempotency::{CallerTag, ClaimRequest, Fingerprint, RecordId, samples};
+    use crate::idempotency::{CallerTag, Fingerprint, RecordId};
 
     fn key(seed: u8) -> StoreKey {
         StoreKey::new([seed; 32])
@@ -214,33 +214,8 @@ mod tests {
 
     #[test]
     fn plain_key_leaves_hashes_unchanged() {
-        let request = samples::claim_request(&samples::policy());
-
-        assert_eq!(request.clone().keyed(&HashKey::PLAIN), request);
+        assert_eq!(HashKey::PLAIN.apply("domain", [7; 32]), [7; 32]);
         assert_eq!(HashKey::PLAIN.id(), None);
-    }
-
-    #[test]
-    fn keying_changes_only_id_fingerprint_and_tag() {
-        let request = samples::claim_request(&samples::policy());
-
-        let keyed = request.clone().keyed(&key(1).hash_key());
-        assert_ne!(keyed.id, request.id);
-        assert_ne!(keyed.fingerprint, request.fingerprint);
-        assert_ne!(keyed.caller, request.caller);
-
-        let with_original_hashes = ClaimRequest {
-            id: request.id,
-            fingerprint: request.fingerprint,
-            caller: request.caller,
-            ..keyed.clone()
-        };
-        assert_eq!(with_original_hashes, request);
-
-        let with_other_key = request.keyed(&key(2).hash_key());
-        assert_ne!(with_other_key.id, keyed.id);
-        assert_ne!(with_other_key.fingerprint, keyed.fingerprint);
-        assert_ne!(with_other_key.caller, keyed.caller);
     }
 
     #[test]

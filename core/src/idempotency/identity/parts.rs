@@ -6,11 +6,13 @@
 use http::{HeaderName, header};
 
 use super::{
-    caller::{CallerTag, RecordId, all_cookies, compared_headers, compared_values},
+    caller::{CallerTag, all_cookies},
+    coverage::Hash,
     digest::Digest,
-    fingerprint::{ContentType, Fingerprint, hash_values, selects_operation, split_target},
+    fingerprint::{ContentType, Fingerprint, hash_values, split_target},
+    header_values::compared_values,
     keyring::{HashKey, StoreKey},
-    other_headers::HeaderSelection,
+    request::{IdentifiedRequest, Selection},
 };
 use crate::idempotency::{RequestHead, message::request::normalize_authority, policy::Policy};
 
@@ -39,11 +41,9 @@ impl PartsKey {
 /// What is compared when a request finds an existing record.
 pub struct ComparedParts<'a> {
     /// The request.
+    pub request: IdentifiedRequest<'a>,
+    /// Its head, as it was sent.
     pub head: RequestHead<'a>,
-    /// Its other headers, with its route's settings and its key.
-    pub other_headers: HeaderSelection<'a>,
-    /// The ID of its record.
-    pub id: RecordId,
     /// Its fingerprint.
     pub fingerprint: Fingerprint,
     /// Its caller tag.
@@ -68,33 +68,28 @@ impl ComparedParts<'_> {
             self.checksum(key, "content-type", Some(&content_type.finish())),
             self.checksum(key, "caller", Some(&self.caller.0)),
         ];
-        let is_request_hash = self.other_headers.key.is_request_hash();
-        if self.policy().scope.caller_headers.compares_cookies && is_request_hash {
+        if self.request.compares_all_cookies() {
             checksums.push(self.checksum(key, "cookie", all_cookies(self.head.headers).as_deref()));
         }
-        for name in self.header_names() {
+
+        let selection = self.request.select();
+        for name in self.header_names(&selection) {
             checksums.push(self.checksum(key, name.as_str(), Some(&self.hash_header(name))));
         }
 
-        let other = self.other_headers.names();
-        let other_names = other.user.into_iter().chain(other.operation);
-        for name in other_names.take(MAX_CHOSEN_NAMES) {
+        let other = Hash::OF_OTHER_HEADERS.map(|hash| selection.names(hash));
+        for name in other.concat().into_iter().take(MAX_CHOSEN_NAMES) {
             let is_cookie = name == header::COOKIE;
             let label = if is_cookie { "session" } else { name.as_str() };
-            let hash = self.other_headers.hash_header(name);
-            checksums.push(self.checksum(key, label, Some(&hash)));
+            checksums.push(self.checksum(key, label, Some(&self.request.hash_header(name))));
         }
         checksums.join(" ")
-    }
-
-    fn policy(&self) -> &Policy {
-        self.other_headers.policy
     }
 
     fn checksum(&self, key: &PartsKey, name: &str, value: Option<&[u8]>) -> String {
         let mut digest = Digest::new(DOMAIN);
         digest
-            .part(&self.id.0)
+            .part(&self.request.id.0)
             .part(name.as_bytes())
             .optional(value);
 
@@ -106,14 +101,14 @@ impl ComparedParts<'_> {
     }
 
     /// Returns the headers that the configuration names, and then the first of the others.
-    fn header_names(&self) -> impl Iterator<Item = &HeaderName> {
+    fn header_names<'h>(&self, selection: &Selection<'h>) -> impl Iterator<Item = &'h HeaderName> {
         let Policy {
             scope, fingerprint, ..
-        } = self.policy();
-        let headers = self.head.headers;
+        } = self.request.policy;
 
-        let mut names = compared_headers(scope, headers);
-        names.extend(headers.keys().filter(|name| self.is_in_fingerprint(name)));
+        let mut names = selection.names(Hash::Fingerprint);
+        names.retain(|&name| name != header::HOST && name != header::CONTENT_TYPE);
+        names.extend(selection.names(Hash::CallerTag));
         names.sort_unstable_by_key(|name| name.as_str());
         names.dedup();
 
@@ -125,18 +120,14 @@ impl ComparedParts<'_> {
             .chain(chosen.into_iter().take(MAX_CHOSEN_NAMES))
     }
 
-    fn is_in_fingerprint(&self, name: &HeaderName) -> bool {
-        name == header::CONTENT_ENCODING
-            || selects_operation(name.as_str())
-            || self.policy().fingerprint.headers.contains(name)
-    }
-
     fn hash_header(&self, name: &HeaderName) -> [u8; 32] {
+        let (policy, headers) = (self.request.policy, self.request.headers);
+
         let mut digest = Digest::new(DOMAIN);
-        if self.is_in_fingerprint(name) {
-            hash_values(&mut digest, self.head.headers, name);
+        if self.request.is_in_fingerprint(name) {
+            hash_values(&mut digest, headers, name);
         } else {
-            digest.list(compared_values(&self.policy().scope, self.head.headers, name).into_iter());
+            digest.list(compared_values(&policy.scope, headers, name).into_iter());
         }
         digest.finish()
     }
@@ -169,21 +160,18 @@ mod tests {
             BodyCredentials::NONE,
             &Default::default(),
         );
+        let (caller, key) = (
+            caller.unwrap(),
+            IdempotencyKey::parse(b"k", &policy.key).unwrap(),
+        );
         let parts = ComparedParts {
+            request: IdentifiedRequest::new(&policy, &headers, &key, &caller, "", &HashKey::PLAIN),
             head: RequestHead {
                 method: &Method::POST,
                 authority: "api.test",
                 target: "/pay",
                 headers: &headers,
             },
-            other_headers: HeaderSelection {
-                policy: &policy,
-                headers: &headers,
-                key: &IdempotencyKey::parse(b"k", &policy.key).unwrap(),
-                caller: &caller.unwrap(),
-                hash_key: &HashKey::PLAIN,
-            },
-            id: claim.id,
             fingerprint: claim.fingerprint,
             caller: claim.caller,
         };

@@ -2,17 +2,18 @@
 
 use std::{ops::Deref, str::FromStr, sync::Arc, time::Duration};
 
-use super::{swap::Write, turns};
+use super::swap::Write;
 use crate::idempotency::{
     identity::{
         caller::{CallerTag, RecordId},
         digest::Digest,
         fingerprint::Fingerprint,
-        keyring::HashKey,
         other_headers::{Difference, OtherHeaders},
+        request::IdentifiedRequest,
     },
     record::{
-        ClaimToken, Record, RouteName, State, UnknownReason, WallMillis, details::RequestDetails,
+        ClaimToken, Record, RouteName, State, UnknownReason, WallMillis,
+        details::{Predecessors, RequestDetails},
         response::StoredResponse,
     },
 };
@@ -70,6 +71,30 @@ impl Deref for Claim {
 }
 
 impl ClaimRequest {
+    /// Computes the hashes that the record of `request` stores. `fingerprint` must not be keyed yet.
+    pub fn new(
+        request: IdentifiedRequest<'_>,
+        fingerprint: Fingerprint,
+        route: RouteName,
+        started_at: WallMillis,
+    ) -> Self {
+        let (policy, selection) = (request.policy, request.select());
+
+        Self {
+            id: request.id,
+            fingerprint: fingerprint.keyed(request.hash_key),
+            caller: selection.caller_tag(),
+            other_headers: selection.other_headers(),
+            route,
+            started_at,
+            lease: policy.lease,
+            retention: policy.retention,
+            window: request.key.is_request_hash().then_some(policy.key.window),
+            upload_time: Duration::ZERO,
+            details: None,
+        }
+    }
+
     /// Creates a claim. `token` must never have been used before. `previous` is the record
     /// that the claim takes over, if any.
     #[must_use]
@@ -102,14 +127,14 @@ impl ClaimRequest {
         self.other_headers?.difference_from(record.other_headers()?)
     }
 
-    /// Returns whether the request has no key, and is identified by its hash instead.
-    pub fn is_request_hash(&self) -> bool {
+    /// Returns whether the request has a `window`, as every request without a key does.
+    pub fn has_window(&self) -> bool {
         self.window.is_some()
     }
 
     /// Returns whether this request has no key, and is another operation than the one in `record`.
     pub fn is_other_operation(&self, record: &Record) -> bool {
-        self.is_request_hash() && self.difference_from(record) == Some(Difference::Operation)
+        self.has_window() && self.difference_from(record) == Some(Difference::Operation)
     }
 
     /// Returns how long the completed record of a `request-hash` key is kept.
@@ -124,19 +149,6 @@ impl ClaimRequest {
         }
 
         Some(window.saturating_add(self.upload_time).min(self.retention))
-    }
-
-    /// Replaces the record ID, fingerprint and caller tag with their HMACs, if `store.hash_key` is
-    /// set. Apply this only once, because a second call would hash them again and address another
-    /// record.
-    #[must_use]
-    pub fn keyed(self, hmac_key: &HashKey) -> Self {
-        Self {
-            id: self.id.keyed(hmac_key),
-            fingerprint: self.fingerprint.keyed(hmac_key),
-            caller: self.caller.keyed(hmac_key),
-            ..self
-        }
     }
 }
 
@@ -182,11 +194,28 @@ impl Claim {
 
         // Without a key, even the absence of a header tells this operation from the next one.
         if let Some(hashes) = self.other_headers
-            && (self.is_request_hash() || !hashes.is_empty())
+            && (self.has_window() || !hashes.is_empty())
         {
-            record.set_other_headers(hashes, turns::predecessors(self));
+            record.set_other_headers(hashes, self.predecessors());
         }
         record
+    }
+
+    /// Returns the [predecessors](super::turns) for this claim's record.
+    fn predecessors(&self) -> Predecessors {
+        let Some(previous) = self.previous.as_deref() else {
+            return Predecessors::default();
+        };
+        let Some(stored) = previous.attempt_headers() else {
+            return Predecessors::default();
+        };
+
+        let mut predecessors = stored.predecessors;
+        if self.is_other_operation(previous) {
+            predecessors.rotate_right(1);
+            predecessors[0] = stored.hashes.operation_id();
+        }
+        predecessors
     }
 
     /// Returns the write that acquires the claim.

@@ -4,28 +4,8 @@
 //! waits reads that record only now and then, so an identical request can have its turn between two
 //! reads, and be replaced by the next operation. Each record therefore lists its *predecessors*.
 
-use super::{
-    claim::{Claim, ClaimRequest},
-    rejection::Rejection,
-};
-use crate::idempotency::record::{ClaimToken, Record, details::Predecessors};
-
-/// Returns the predecessors for the record of `claim`.
-pub(super) fn predecessors(claim: &Claim) -> Predecessors {
-    let Some(previous) = claim.previous.as_deref() else {
-        return Predecessors::default();
-    };
-    let Some(stored) = previous.attempt_headers() else {
-        return Predecessors::default();
-    };
-
-    let mut predecessors = stored.predecessors;
-    if claim.is_other_operation(previous) {
-        predecessors.rotate_right(1);
-        predecessors[0] = stored.hashes.operation_id();
-    }
-    predecessors
-}
+use super::{claim::ClaimRequest, rejection::Rejection};
+use crate::idempotency::record::{ClaimToken, Record};
 
 /// What one request has seen of the operations that have had its record.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -46,7 +26,7 @@ impl Turns {
     /// Fails if the request's own operation has had the record since the previous call, and another
     /// operation has it now. The request would then execute its operation a second time.
     pub fn observe(&mut self, request: &ClaimRequest, record: &Record) -> Result<(), Rejection> {
-        let Some(own_headers) = request.other_headers.filter(|_| request.is_request_hash()) else {
+        let Some(own_headers) = request.other_headers.filter(|_| request.has_window()) else {
             return Ok(());
         };
         let own_id = own_headers.operation_id();

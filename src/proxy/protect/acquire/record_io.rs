@@ -241,7 +241,7 @@ impl<'a> RecordIo<'a> {
                 if held.guard.register(kind) {
                     let Operation { context, route, .. } = *self.operation;
                     let observations = context.config.observations(route);
-                    observations.record_claim(held.guard.claim(), self.operation.other_headers());
+                    observations.record_claim(held.guard.claim(), self.operation.request);
 
                     let follows_probe = held.replaces == Replaces::ProbedUnknown;
                     return Handover::Ready {

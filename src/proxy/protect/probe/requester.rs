@@ -7,7 +7,7 @@ use http::{
 use oncegate_core::{
     idempotency::{
         NotStored, Overload, ProbePlan, StoredBody, WallMillis,
-        identity::{caller::is_csrf_header, fingerprint::selects_operation},
+        identity::header_names::{Kind, Name, selects_operation},
         message::{RawJson, request::filter_headers},
         policy::{
             AuthorizeRequest, Policy,
@@ -136,7 +136,8 @@ impl Requester<'_> {
 
         // Without its CSRF token, a session can count as anonymous, and the probe would then find
         // nothing.
-        let is_needed = |name: &HeaderName| is_csrf_header(name) || selects_data(policy, name);
+        let is_needed =
+            |name: &HeaderName| Name::new(name).is(Kind::Csrf) || selects_data(policy, name);
         head.headers
             .extend(filter_headers(&self.head.headers, is_needed));
 

@@ -106,7 +106,7 @@ pub(super) fn read_subject(
 ) -> impl Future<Output = Option<Subject>> + use<> {
     let inbound = Arc::clone(&operation.context.inbound);
     let route = Arc::clone(operation.route);
-    let key = operation.key.clone();
+    let key = operation.request.key.clone();
     let body = operation.body.clone();
     let record_id = operation.claim_request.id;
     let values = operation.probe_values.clone();

@@ -7,6 +7,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use http::HeaderMap;
 use oncegate_core::{
     idempotency::{Claim, ProbePlan, RecordId, State, probe::control::Control},
     routes::Route,
@@ -188,6 +189,7 @@ pub(super) struct VerificationContext {
     pub(super) route: Arc<Route>,
     pub(super) record_id: RecordId,
     inbound: Arc<InboundHead>,
+    caller_headers: HeaderMap,
 }
 
 impl VerificationContext {
@@ -200,6 +202,7 @@ impl VerificationContext {
             route: Arc::clone(operation.route),
             record_id: claim.id,
             inbound: Arc::clone(&context.inbound),
+            caller_headers: operation.request.headers.clone(),
         }
     }
 
@@ -209,7 +212,7 @@ impl VerificationContext {
         run_for_client(
             &self.proxy,
             &self.config,
-            &self.inbound,
+            (&self.inbound, &self.caller_headers),
             &self.route,
             subject,
             None,

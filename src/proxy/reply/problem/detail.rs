@@ -4,10 +4,7 @@
 use http::{HeaderMap, HeaderName, header};
 use oncegate_core::idempotency::{
     FieldSource, InvalidRequest, Overload, Policy, TokenRejection, WallMillis,
-    identity::{
-        caller::{compared_headers, is_credential_header},
-        key::KeyError,
-    },
+    identity::{caller::compared_headers, header_names::is_credential_header, key::KeyError},
     policy::{Anonymous, OnUnknown, ScopeSource},
     protocol::rejection::CancelRejection,
 };
@@ -26,6 +23,16 @@ pub(crate) enum ClientKey {
     /// The request is unprotected, or identified by its hash. Or its key may be in a body that has
     /// not been read, so the advice must be safe with a key too.
     Absent,
+}
+
+impl ClientKey {
+    pub(crate) fn new(is_present: bool) -> Self {
+        if is_present {
+            Self::Present
+        } else {
+            Self::Absent
+        }
+    }
 }
 
 /// The remedy if an unchanged retry would be refused again.
@@ -249,7 +256,7 @@ pub(super) fn caller_unknown(policy: &Policy, headers: &HeaderMap, key: ClientKe
     let mut expected: Vec<String> = sources.iter().map(ToString::to_string).collect();
     expected.extend(fields.map(ToString::to_string));
 
-    let other_credentials: Vec<&str> = compared_headers(&policy.scope, headers)
+    let other_credentials: Vec<&str> = compared_headers(policy, headers)
         .into_iter()
         .filter(|name| is_credential_header(name))
         .map(|name| name.as_str())
@@ -301,7 +308,7 @@ pub(super) fn caller_changed(policy: &Policy, headers: &HeaderMap, key: ClientKe
         Some(field) => format!("{name} or {field}"),
         None => name.to_string(),
     };
-    let compared = compared_headers(scope, headers);
+    let compared = compared_headers(policy, headers);
     let names: Vec<String> = compared.into_iter().map(describe).collect();
     let other_headers = if names.is_empty() {
         "a tenant or credential header that this request lacks".to_owned()

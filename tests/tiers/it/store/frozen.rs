@@ -6,11 +6,14 @@ mod requests;
 use std::path::Path;
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
-use http::{HeaderMap, HeaderName, header};
+use http::{HeaderMap, header};
 use oncegate::internal::config;
 use oncegate_core::idempotency::{
     Caller, Policy,
-    identity::caller::{BodyCredentials, CallerId, VerifiedIdentity, is_tool_header},
+    identity::{
+        caller::{BodyCredentials, CallerId, VerifiedIdentity},
+        header_names::{Kind, Name},
+    },
     samples,
 };
 
@@ -26,7 +29,7 @@ fn no_tool_header_is_removed() {
         "x-vercel-proxy-signature",
         "x-vercel-proxy-signature-ts",
     ] {
-        let is_listed = is_tool_header(&HeaderName::from_static(name));
+        let is_listed = Name::new(name).is(Kind::Tool);
         assert!(is_listed, "{name} is not listed: {CONSEQUENCE}");
     }
 }

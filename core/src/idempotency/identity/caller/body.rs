@@ -7,7 +7,7 @@
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 
-use super::headers::{is_identifying, is_replaceable};
+use super::role::{Role, is_replaceable};
 use crate::idempotency::{
     identity::key::IdempotencyKey,
     message::{
@@ -240,7 +240,12 @@ fn find<'a>(field: &BodyField, fields: &'a Fields<'_>) -> Result<Found<'a>, Body
 /// often optional, and the fingerprint covers whatever the body has in their place.
 fn lacks_credential(rules: &ScopeRules, sent: &HeaderMap, unreadable: &[&BodyField]) -> bool {
     let from_body = &rules.caller_headers.from_body;
-    let identifies = |header: &BodyHeader| is_identifying(rules, &header.name);
+    let identifies = |header: &BodyHeader| {
+        matches!(
+            Role::of(rules, &header.name),
+            Some(Role::InScope | Role::Verified)
+        )
+    };
     let needs_all = !from_body.iter().any(identifies);
 
     let is_sent = |name: &HeaderName| {

@@ -67,14 +67,6 @@ impl<'a> Credential<'a> {
             text: Cow::Owned(signature.text),
         })
     }
-
-    /// Returns whether oncegate or the upstream has checked this credential.
-    pub(super) fn is_verified(&self) -> bool {
-        match self {
-            Self::Upstream(_) | Self::Certificate { .. } | Self::VerifiedClaim { .. } => true,
-            Self::Opaque(_) | Self::UnverifiedJwt { .. } | Self::Signed { .. } => false,
-        }
-    }
 }
 
 pub(super) struct ScopeValue<'a> {

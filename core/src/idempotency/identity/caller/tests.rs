@@ -5,14 +5,14 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method};
 use proptest::prelude::*;
 
 use super::{
-    BodyCredentials, Caller, CallerError, ClaimValue, ClientCertificate, Digest, Issuer, RecordId,
-    UpstreamIdentity, VerifiedIdentity, VerifiedToken, bearer_token, compared_headers,
-    credential_headers, is_caller_header,
+    BodyCredentials, Caller, CallerError, CallerTag, ClaimValue, ClientCertificate, Digest, Issuer,
+    RecordId, Role, UpstreamIdentity, VerifiedIdentity, VerifiedToken, bearer_token,
+    credential_headers,
     jwt::{self, UnverifiedJwt},
     with_query_credentials,
 };
 use crate::idempotency::{
-    IdempotencyKey, Policy,
+    HashKey, IdempotencyKey, IdentifiedRequest, Policy,
     policy::{
         Anonymous, AuthorizeRequest, ForwardAuth, KeyRules, KeySource, ScopeRules, ScopeSource,
         Uniqueness,
@@ -85,13 +85,36 @@ fn identify_verified(
     lines: &[(&'static str, &str)],
     verified: &VerifiedIdentity,
 ) -> Result<Caller, CallerError> {
-    Caller::identify(
-        rules,
-        &headers(lines.iter().copied()),
-        "",
-        BodyCredentials::NONE,
-        verified,
-    )
+    let headers = headers(lines.iter().copied());
+    let mut caller = Caller::identify(rules, &headers, "", BodyCredentials::NONE, verified)?;
+
+    caller.tag = stored_tag(rules, &headers, &key("k"), &caller);
+    Ok(caller)
+}
+
+fn policy(rules: &ScopeRules) -> Policy {
+    Policy {
+        scope: rules.clone(),
+        ..samples::policy()
+    }
+}
+
+fn stored_tag(
+    rules: &ScopeRules,
+    headers: &HeaderMap,
+    key: &IdempotencyKey,
+    caller: &Caller,
+) -> CallerTag {
+    let policy = policy(rules);
+    let request = IdentifiedRequest::new(&policy, headers, key, caller, "", &HashKey::PLAIN);
+    request.select().caller_tag()
+}
+
+pub(super) fn compared_headers<'a>(
+    rules: &ScopeRules,
+    headers: &'a HeaderMap,
+) -> Vec<&'a HeaderName> {
+    super::compared_headers(&policy(rules), headers)
 }
 
 fn caller(rules: &ScopeRules, lines: &[(&'static str, &str)]) -> Caller {
@@ -511,7 +534,7 @@ fn caller_headers_are_recognized_or_configured() {
         (forward_auth(), &["cookie", "x-region", "x-tenant"]),
     ] {
         let mut names = vec!["accept", "cookie", "x-region", "x-tenant"];
-        names.retain(|name| is_caller_header(&rules, &name.parse().unwrap()));
+        names.retain(|name| Role::of(&rules, &name.parse().unwrap()).is_some());
         assert_eq!(names, expected, "{rules:?}");
     }
 }
@@ -673,7 +696,7 @@ fn cookies_are_compared_only_for_a_request_hash_and_if_configured() {
         let mut rules = rules([]);
         rules.caller_headers.compares_cookies = compares_cookies;
         let everyone = caller(&rules, &[]);
-        let tag = |cookies| everyone.tag_for(key, &rules, &headers([("cookie", cookies)]));
+        let tag = |cookies| stored_tag(&rules, &headers([("cookie", cookies)]), key, &everyone);
 
         let differs = tag("a=1") != tag("a=2");
         assert_eq!(differs, must_differ, "{compares_cookies} {key:?}");

@@ -1,6 +1,6 @@
 //! Caller identities that the `jwt` and `tls` modules or the upstream have verified.
 
-use super::sharing::is_guest_id;
+use super::proof::is_guest_id;
 use crate::idempotency::identity::digest::Digest;
 
 /// The verified credentials of a request.

@@ -22,8 +22,8 @@ use http::{HeaderMap, HeaderName, header};
 use crate::idempotency::{
     Fields, RequestHead,
     identity::{
-        caller::is_caller_header,
-        fingerprint::selects_operation,
+        caller::Role,
+        header_names::selects_operation,
         key::{IdempotencyKey, KeyError},
         key_lookup::{KeyLookup, find_key},
     },
@@ -214,7 +214,7 @@ fn is_essential_header(policy: &Policy, name: &str) -> bool {
 fn has_hop_by_hop_caller_header(policy: &Policy, headers: &HeaderMap) -> bool {
     let identifies_caller = |name: &str| {
         name.parse::<HeaderName>()
-            .is_ok_and(|name| is_caller_header(&policy.scope, &name))
+            .is_ok_and(|name| Role::of(&policy.scope, &name).is_some())
     };
 
     connection_lists(headers, |name| {

@@ -82,7 +82,7 @@ pub fn on_existing(policy: &Policy, request: &ClaimRequest, current: &StoredReco
 
     match request.difference_from(record) {
         Some(Difference::User) => return Decision::Reject(Rejection::CallerChanged),
-        Some(Difference::Operation) if request.is_request_hash() => {
+        Some(Difference::Operation) if request.has_window() => {
             return on_other_operation(policy, current);
         }
         Some(Difference::Operation) => return Decision::Reject(Rejection::KeyReused),
@@ -107,7 +107,7 @@ pub fn on_existing(policy: &Policy, request: &ClaimRequest, current: &StoredReco
 /// retry. The admin API cannot always refuse such a response, because a record does not say where
 /// its key came from.
 fn may_be_new_order(policy: &Policy, request: &ClaimRequest, record: &Record) -> bool {
-    request.is_request_hash()
+    request.has_window()
         && !policy.outcome.is_webhook()
         && record.token.resolver() == Some(Resolver::Operator)
 }

@@ -3,7 +3,7 @@ use http::Method;
 use super::{BodyCredentialError::*, *};
 use crate::idempotency::{
     Caller, Message,
-    identity::caller::{CallerError, VerifiedIdentity, compared_headers},
+    identity::caller::{CallerError, VerifiedIdentity, tests::compared_headers},
     policy::{Anonymous, AuthorizeRequest, ForwardAuth, KeySource, ScopeSource},
 };
 

@@ -1,7 +1,10 @@
 use super::*;
 use crate::idempotency::{
     StoreKey,
-    identity::caller::{BodyCredentials, UpstreamIdentity, VerifiedIdentity},
+    identity::{
+        caller::{BodyCredentials, UpstreamIdentity, VerifiedIdentity},
+        other_headers::Difference,
+    },
     policy::{Preset, ScopeSource},
     samples,
 };
@@ -43,11 +46,11 @@ impl Sender {
     }
 
     fn exempting(mut self, name: &str) -> Self {
-        self.policy.scope.caller_headers.exempt = vec![name.parse().unwrap()];
+        self.policy.scope.caller_headers.exclude = vec![name.parse().unwrap()];
         self
     }
 
-    fn select<T>(&self, lines: Headers<'_>, read: impl FnOnce(HeaderSelection<'_>) -> T) -> T {
+    fn select<T>(&self, lines: Headers<'_>, read: impl FnOnce(Selection<'_>) -> T) -> T {
         let headers: HeaderMap = [("x-api-key", "shared")]
             .iter()
             .chain(lines)
@@ -62,17 +65,13 @@ impl Sender {
         )
         .unwrap();
 
-        read(HeaderSelection {
-            policy: &self.policy,
-            headers: &headers,
-            key: &self.key,
-            caller: &caller,
-            hash_key: &self.hash_key,
-        })
+        let (policy, key) = (&self.policy, &self.key);
+        read(IdentifiedRequest::new(policy, &headers, key, &caller, "", &self.hash_key).select())
     }
 
     fn hash(&self, lines: Headers<'_>) -> OtherHeaders {
-        self.select(lines, |selection| selection.hash()).unwrap()
+        self.select(lines, |selection| selection.other_headers())
+            .unwrap()
     }
 
     fn compare(&self, first: Headers<'_>, second: Headers<'_>) -> Option<Difference> {
@@ -337,7 +336,10 @@ fn webhook_route_compares_nothing() {
     let mut sender = Sender::without_key();
     sender.policy.outcome = Preset::Webhook.into();
 
-    assert_eq!(sender.select(&[("x-hop", "1")], |all| all.hash()), None);
+    assert_eq!(
+        sender.select(&[("x-hop", "1")], |all| all.other_headers()),
+        None
+    );
 }
 
 #[test]

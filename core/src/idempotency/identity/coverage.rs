@@ -1,0 +1,164 @@
+//! Decides which hashes each header of a request enters, or why it enters none.
+//!
+//! `tests/fixtures/header-matrix.md` shows the result for each kind of scope, key and header.
+
+use http::{HeaderName, header};
+
+use super::{
+    caller::{Role, Sharing},
+    header_names::{Kind, Name, is_credential_header, selects_operation},
+    header_values::session_cookies,
+    request::IdentifiedRequest,
+};
+use crate::idempotency::{
+    message::request::{connection_lists, trim_ows},
+    policy::ScopeSource,
+};
+
+/// A hash that a header can enter. A retry is compared with its record in this order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Hash {
+    /// With another value, a request has another record.
+    RecordId,
+    /// With another value, it is refused as another caller's.
+    CallerTag,
+    /// The caller tag covers all cookies. Two users who send the same request without a key have the
+    /// same record, and their cookies may be all that tells them apart.
+    CookiesInTag,
+    /// With another value, it is another request.
+    Fingerprint,
+    /// See [`OtherHeaders`](super::other_headers::OtherHeaders) for this and the remaining hashes.
+    User,
+    /// Of `Cookie`, this covers only the session cookies.
+    Session,
+    /// A guest's ID cannot replace their credentials.
+    Credentials,
+    /// With a key, this covers only dry runs.
+    Operation,
+}
+
+impl Hash {
+    pub(super) const OF_OTHER_HEADERS: [Self; 4] = [
+        Self::User,
+        Self::Session,
+        Self::Credentials,
+        Self::Operation,
+    ];
+}
+
+/// Why a header enters no hash, so that a retry may change it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
+#[allow(missing_docs, reason = "each variant has its description")]
+pub enum Exemption {
+    #[display("listed in caller_headers.exclude")]
+    Excluded,
+    #[display("listed in Connection, so not forwarded")]
+    HopByHop,
+    #[display("not needed to identify the caller with this scope")]
+    NotNeededForCaller,
+    #[display("a webhook's sender may change any other header")]
+    Webhook,
+    #[display("describes the client, a hop or one attempt")]
+    Ignored,
+    #[display("the key identifies the operation")]
+    HasKey,
+}
+
+impl IdentifiedRequest<'_> {
+    /// Returns the hashes that the request's header `name` enters, of which there is at least one.
+    ///
+    /// # Errors
+    /// Gives the reason if it enters none.
+    pub fn coverage(&self, name: &HeaderName) -> Result<Vec<Hash>, Exemption> {
+        let role = Role::of(&self.policy.scope, name);
+        let is_in_id = role == Some(Role::InScope) || self.has_part_of_id(name);
+        let is_in_tag = role.is_some_and(|role| role.is_compared(self.policy, self.headers, name));
+        let is_cookie = name == header::COOKIE;
+
+        let mut hashes = those_that_apply([
+            (Hash::RecordId, is_in_id),
+            (Hash::CallerTag, is_in_tag),
+            (Hash::CookiesInTag, is_cookie && self.compares_all_cookies()),
+            (Hash::Fingerprint, self.is_in_fingerprint(name)),
+        ]);
+        match self.other_hashes(name, role) {
+            Ok(other) => hashes.extend(other),
+            Err(exemption) if hashes.is_empty() => return Err(exemption),
+            Err(_) => {}
+        }
+        Ok(hashes)
+    }
+
+    fn other_hashes(&self, name: &HeaderName, role: Option<Role>) -> Result<Vec<Hash>, Exemption> {
+        let scope = &self.policy.scope;
+        if scope.caller_headers.exclude.contains(name) {
+            return Err(Exemption::Excluded);
+        }
+        if self.policy.outcome.is_webhook() {
+            return Err(Exemption::Webhook);
+        }
+        if name == header::COOKIE && session_cookies(self.headers).is_empty() {
+            return Err(Exemption::Ignored);
+        }
+
+        let kinds = Name::new(name);
+        let is_shared = self.sharing != Sharing::OneUser;
+        let is_guest = self.sharing == Sharing::Guests;
+        let is_credential = || is_credential_header(name) || scope.lookup_headers().contains(name);
+        let has_key = !self.key.is_request_hash();
+        let is_user = role.is_none() && has_key && is_shared && kinds.is(Kind::User);
+        let is_operation = role.is_none() && self.is_of_operation(name, &kinds);
+
+        let hashes = those_that_apply([
+            (Hash::User, is_user),
+            (Hash::Session, is_shared && name == header::COOKIE),
+            (Hash::Credentials, is_guest && is_credential()),
+            (Hash::Operation, is_operation),
+        ]);
+        if hashes.is_empty() {
+            return Err(match role {
+                Some(_) => Exemption::NotNeededForCaller,
+                None if has_key => Exemption::HasKey,
+                None => Exemption::Ignored,
+            });
+        }
+        if connection_lists(self.headers, |listed| listed == name.as_str()) {
+            return Err(Exemption::HopByHop);
+        }
+        Ok(hashes)
+    }
+
+    pub(super) fn compares_all_cookies(&self) -> bool {
+        self.policy.scope.caller_headers.compares_cookies && self.key.is_request_hash()
+    }
+
+    fn has_part_of_id(&self, name: &HeaderName) -> bool {
+        let is_cookie = |source: &ScopeSource| matches!(source, ScopeSource::Cookie(_));
+
+        self.policy.key.headers().any(|header| header == name)
+            || (name == header::COOKIE && self.policy.scope.sources.iter().any(is_cookie))
+    }
+
+    pub(super) fn is_in_fingerprint(&self, name: &HeaderName) -> bool {
+        [header::HOST, header::CONTENT_TYPE, header::CONTENT_ENCODING].contains(name)
+            || selects_operation(name.as_str())
+            || self.policy.fingerprint.headers.contains(name)
+    }
+
+    fn is_of_operation(&self, name: &HeaderName, kinds: &Name<'_>) -> bool {
+        if !self.key.is_request_hash() {
+            return kinds.is(Kind::DryRun);
+        }
+
+        // `If-None-Match: *` forbids overwriting (RFC 9110 §13.1.2), and never comes from a cache.
+        let mut lines = self.headers.get_all(name).iter();
+        !kinds.is_ignored()
+            || (name == header::IF_NONE_MATCH
+                && lines.any(|line| trim_ows(line.as_bytes()) == b"*"))
+    }
+}
+
+fn those_that_apply(rows: [(Hash, bool); 4]) -> Vec<Hash> {
+    let applying = rows.into_iter().filter(|&(_, applies)| applies);
+    applying.map(|(hash, _)| hash).collect()
+}

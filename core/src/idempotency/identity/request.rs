@@ -1,0 +1,220 @@
+//! Computes the hashes of a request, for the proxy, shadow mode and `explain`.
+
+use std::array;
+
+use http::{HeaderMap, HeaderName, header};
+
+use super::{
+    caller::{Caller, CallerTag, RecordId, Sharing},
+    coverage::Hash,
+    digest::Digest,
+    header_names::{digest_of_lists, is_common},
+    header_values::{certificate_identity, session_cookies},
+    key::IdempotencyKey,
+    keyring::HashKey,
+    other_headers::{DOMAIN, HeaderHash, OtherHeaders},
+};
+use crate::idempotency::{message::request::trim_ows, policy::Policy};
+
+/// A request whose key and caller are known.
+#[derive(Clone, Copy)]
+pub struct IdentifiedRequest<'a> {
+    /// The settings of its route.
+    pub policy: &'a Policy,
+    /// Its headers, together with those that fields of its body stand for.
+    pub headers: &'a HeaderMap,
+    /// Its idempotency key.
+    pub key: &'a IdempotencyKey,
+    /// Its caller.
+    pub caller: &'a Caller,
+    /// The ID of its record.
+    pub id: RecordId,
+    pub(crate) hash_key: &'a HashKey,
+    /// Who else could have that record.
+    pub(super) sharing: Sharing,
+}
+
+/// The headers of a request that enter a hash, sorted, with an entry for each of their hashes.
+pub struct Selection<'a> {
+    request: IdentifiedRequest<'a>,
+    entries: Vec<(&'a HeaderName, Hash)>,
+}
+
+impl<'a> IdentifiedRequest<'a> {
+    /// Derives the record ID. `hash_key` is `store.hash_key`.
+    pub fn new(
+        policy: &'a Policy,
+        headers: &'a HeaderMap,
+        key: &'a IdempotencyKey,
+        caller: &'a Caller,
+        namespace: &str,
+        hash_key: &'a HashKey,
+    ) -> Self {
+        // Honest retries often have a rewritten session cookie. Two users do not choose the same
+        // random key, so comparing that cookie would then only refuse such retries.
+        let sharing = if key.looks_random() {
+            Sharing::OneUser
+        } else {
+            caller.sharing
+        };
+
+        Self {
+            policy,
+            headers,
+            key,
+            caller,
+            id: RecordId::derive(namespace, caller, key).keyed(hash_key),
+            hash_key,
+            sharing,
+        }
+    }
+
+    /// Selects the headers of each hash. The record ID and the fingerprint read their own headers,
+    /// so the most common of those, such as `Host`, may be missing.
+    pub fn select(self) -> Selection<'a> {
+        // This runs for every request, and most headers have a name that needs no closer look.
+        let scope = &self.policy.scope;
+        let is_plain = self.sharing == Sharing::OneUser
+            && !self.key.is_request_hash()
+            && self.policy.fingerprint.headers.is_empty()
+            && scope.caller_headers.include.is_empty()
+            && scope.caller_headers.from_body.is_empty();
+        let candidates = self
+            .headers
+            .keys()
+            .filter(|name| !(is_plain && is_common(name.as_str())));
+
+        let mut entries = Vec::new();
+        for name in candidates {
+            let hashes = self.coverage(name).unwrap_or_default();
+            entries.extend(hashes.into_iter().map(|hash| (name, hash)));
+        }
+        entries.sort_unstable_by_key(|(name, _)| name.as_str());
+        Selection {
+            request: self,
+            entries,
+        }
+    }
+
+    /// Returns the HMAC of a header's name, and of what the other headers compare of its values.
+    pub(super) fn hash_header(&self, name: &HeaderName) -> [u8; 32] {
+        let lines = self.headers.get_all(name).iter();
+        let lines = lines.map(|line| trim_ows(line.as_bytes()));
+
+        let values: Vec<&[u8]> = match name.as_str() {
+            "cookie" => session_cookies(self.headers).concat(),
+            "x-forwarded-client-cert" => lines.flat_map(certificate_identity).collect(),
+            _ => lines.collect(),
+        };
+
+        let mut digest = Digest::new(DOMAIN);
+        digest.part(name.as_str().as_bytes());
+        digest.list(values.into_iter());
+        self.hash_key.apply(DOMAIN, digest.finish())
+    }
+}
+
+impl<'a> Selection<'a> {
+    /// Returns the headers that enter `hash`, sorted.
+    pub fn names(&self, hash: Hash) -> Vec<&'a HeaderName> {
+        let entries = self.entries.iter().filter(|(_, own)| *own == hash);
+        entries.map(|&(name, _)| name).collect()
+    }
+
+    /// Returns the caller tag, as it is stored.
+    pub(crate) fn caller_tag(&self) -> CallerTag {
+        let IdentifiedRequest {
+            policy,
+            headers,
+            caller,
+            hash_key,
+            ..
+        } = self.request;
+        let mut tag = caller.tag;
+
+        let compared = self.names(Hash::CallerTag);
+        if !compared.is_empty() {
+            tag = tag.with_headers(&policy.scope, &compared, headers);
+        }
+        if self.request.compares_all_cookies() {
+            tag = tag.with_cookies(headers);
+        }
+        tag.keyed(hash_key)
+    }
+
+    /// Returns the hashes of the other headers, or `None` on a webhook route, which compares none.
+    pub(crate) fn other_headers(&self) -> Option<OtherHeaders> {
+        let IdentifiedRequest {
+            policy,
+            key,
+            sharing,
+            ..
+        } = self.request;
+        if policy.outcome.is_webhook() {
+            return None;
+        }
+
+        // `rules` covers whatever a reload or a later release can change about a selection. Most
+        // hashes have none, because exempting one header must not stop the comparison of the others.
+        // If an earlier record covers that header, its retries are refused instead.
+        let operation = self.macs(Hash::Operation);
+        let mut hashes = OtherHeaders {
+            operation: combine(&operation),
+            user: combine(&self.macs(Hash::User)),
+            session: combine(&self.macs(Hash::Session)),
+            credentials: combine(&self.macs(Hash::Credentials)),
+            ..OtherHeaders::default()
+        };
+        let exclude = &policy.scope.caller_headers.exclude;
+        if sharing != Sharing::OneUser && exclude.contains(&header::COOKIE) {
+            hashes.session.rules = [1; 4];
+        }
+
+        if key.is_request_hash() {
+            let configured = exclude.iter().chain(policy.scope.lookup_headers());
+            let mut names = Vec::from_iter(configured.map(|name| name.as_str().as_bytes()));
+            names.sort_unstable();
+
+            let mut digest = digest_of_lists();
+            digest.list(names.into_iter());
+            hashes.operation.rules = prefix(&digest.finish());
+
+            for mac in &operation {
+                hashes.filter.insert(mac);
+            }
+        }
+        Some(hashes)
+    }
+
+    /// Returns the headers of this request without a key that the `first` one lacked, or in which
+    /// it had another value. With dozens of headers, the filter can miss one.
+    pub fn changed_headers(&self, first: &OtherHeaders) -> Vec<&'a HeaderName> {
+        let mut names = self.names(Hash::Operation);
+        names.retain(|name| !first.filter.may_contain(&self.request.hash_header(name)));
+        names
+    }
+
+    fn macs(&self, hash: Hash) -> Vec<[u8; 32]> {
+        let names = self.names(hash).into_iter();
+        names.map(|name| self.request.hash_header(name)).collect()
+    }
+}
+
+fn combine(macs: &[[u8; 32]]) -> HeaderHash {
+    let mut hash = HeaderHash::default();
+    if !macs.is_empty() {
+        let mut digest = Digest::new(DOMAIN);
+        for mac in macs {
+            digest.part(mac);
+        }
+        hash.values = prefix(&digest.finish());
+    }
+    hash
+}
+
+fn prefix<const N: usize>(hash: &[u8; 32]) -> [u8; N] {
+    array::from_fn(|index| hash[index])
+}
+
+#[cfg(test)]
+mod tests;
