@@ -170,10 +170,7 @@ impl Observer {
                 ClaimResult::OtherOperation(decision, other) => (decision, other),
             };
 
-            if let Err(rejection) = turns.observe(claim, &other) {
-                return Ok(Some(ShadowDecision::Reject(rejection)));
-            }
-
+            let decision = turns.observe(claim, &other, decision);
             (expect, claim.previous) = match decision {
                 Decision::EndWindow(completed) => {
                     (Expect::Completed(completed.token), Some(completed))

@@ -273,6 +273,8 @@ enum IfAbsent {
     /// The key had to have a record when the read began. Reject the request if that still holds.
     /// If the record may have expired in the meantime, claim the key.
     Claim,
+    /// Reject the request, because its operation has run, and that record is gone.
+    WindowEnded,
 }
 
 /// How to continue once an unused claim has been released.
@@ -454,7 +456,7 @@ impl Acquire {
                 self.claim_or_read(situation)
             }
             (Pending::Wait { started_at }, Event::Done | Event::WaitRefused) => {
-                Step::Reject(Rejection::InProgress { started_at })
+                self.in_progress(started_at)
             }
 
             (Pending::WaitForUpstream { .. }, Event::Done)
@@ -526,6 +528,10 @@ impl Acquire {
             return self.read(IfAbsent::InProgress);
         }
 
+        if self.turns.has_run() {
+            return self.read(IfAbsent::WindowEnded);
+        }
+
         if self.must_wait(UpstreamNeed::UpOrTrial, situation) {
             return self.read(IfAbsent::WaitForUpstream);
         }
@@ -589,9 +595,8 @@ impl Acquire {
         }
 
         match if_absent {
-            IfAbsent::InProgress => Step::Reject(Rejection::InProgress {
-                started_at: situation.request.started_at,
-            }),
+            IfAbsent::InProgress => self.in_progress(situation.request.started_at),
+            IfAbsent::WindowEnded => Step::Reject(Rejection::WindowEnded),
             IfAbsent::WaitForUpstream => self.wait_for_upstream(None, situation),
             IfAbsent::Overloaded(limit) => Step::Reject(Rejection::Overloaded(limit)),
             IfAbsent::Claim => self.try_again(situation),
@@ -603,14 +608,11 @@ impl Acquire {
             policy, request, ..
         } = *situation;
 
-        if let Err(rejection) = self.turns.observe(request, &current.record) {
-            return Step::Reject(rejection);
-        }
-
         let mut decision = decide::on_existing(policy, request, &current);
         if let Some(local) = situation.local {
             decision = decision.with_local_execution(policy, &current, local);
         }
+        let decision = self.turns.observe(request, &current.record, decision);
 
         self.remember_record(&current, situation);
 
@@ -637,9 +639,18 @@ impl Acquire {
         }
     }
 
+    /// Rejects a request that cannot wait any longer. `InProgress` invites a retry, which would
+    /// execute an operation again whose window has ended.
+    fn in_progress(&self, started_at: WallMillis) -> Step {
+        if self.turns.has_run() {
+            return Step::Reject(Rejection::WindowEnded);
+        }
+        Step::Reject(Rejection::InProgress { started_at })
+    }
+
     fn wait(&mut self, started_at: WallMillis, situation: &Situation<'_>) -> Step {
         if self.wait_remaining.is_zero() {
-            return Step::Reject(Rejection::InProgress { started_at });
+            return self.in_progress(started_at);
         }
 
         let timeout = self.wait_remaining.min(situation.max_wait());

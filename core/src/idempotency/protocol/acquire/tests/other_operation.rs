@@ -55,21 +55,50 @@ fn it_waits_and_then_replaces_the_completed_record() {
     assert_eq!(request.next(Event::Done), Step::Execute);
 }
 
-#[test]
-fn waiting_retry_is_refused_once_another_operation_has_replaced_its_record() {
+/// Returns the record of `ON` in `state`, after it has ended the window of `OFF`.
+fn replacing(state: State) -> Event {
     let mut other = samples::claim(3, &samples::policy());
     other.request.window = Some(WINDOW);
     other.request.other_headers = Some(samples::other_headers(ON));
     other.previous = Some(Box::new(record_of(OFF, State::Completed(response()))));
 
-    for state in [State::Claimed, State::Completed(response())] {
-        let other = found_record(other.record(state), SECOND);
-        let mut request = switching_off(OnUnknown::Retry);
+    found_record(other.record(state), SECOND)
+}
 
-        assert_eq!(request.next(running(OFF)), WAIT);
-        assert_eq!(request.next(Event::Done), CLAIM);
-        assert_eq!(request.next(other), Step::Reject(Rejection::WindowEnded));
+/// Returns a retry of `OFF` that has waited for it, and has sent its claim again.
+fn waiting_retry() -> Request {
+    let mut request = switching_off(OnUnknown::Retry);
+    assert_eq!(request.next(running(OFF)), WAIT);
+    assert_eq!(request.next(Event::Done), CLAIM);
+    request
+}
+
+#[test]
+fn waiting_retry_is_refused_once_another_operation_has_replaced_its_record() {
+    for state in [UNKNOWN, State::Completed(response())] {
+        let step = waiting_retry().next(replacing(state));
+        assert_eq!(step, Step::Reject(Rejection::WindowEnded));
     }
+}
+
+#[test]
+fn waiting_retry_gets_the_replay_only_if_the_other_operation_is_released() {
+    let refused = || Step::Reject(Rejection::WindowEnded);
+
+    for (found, expected) in [
+        (finished(OFF), replay()),
+        (replacing(State::Completed(response())), refused()),
+        (Event::Found(None), refused()),
+    ] {
+        let mut request = waiting_retry();
+        assert_eq!(request.next(replacing(State::Claimed)), WAIT);
+        assert_eq!(request.next(Event::Done), Step::Read);
+        assert_eq!(request.next(found), expected);
+    }
+
+    let mut request = waiting_retry();
+    assert_eq!(request.next(replacing(State::Claimed)), WAIT);
+    assert_eq!(request.next(Event::WaitRefused), refused());
 }
 
 #[test]
