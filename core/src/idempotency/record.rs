@@ -20,11 +20,14 @@ use http::StatusCode;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
 use self::{
-    details::{AttemptHeaders, Predecessors, RequestDetails},
+    details::{AttemptHeaders, AttemptSender, Predecessors, RequestDetails},
     response::StoredResponse,
 };
 use super::identity::{
-    caller::CallerTag, fingerprint::Fingerprint, other_headers::OtherHeaders, stamp::Stamp,
+    caller::CallerTag,
+    fingerprint::Fingerprint,
+    other_headers::{HeaderHash, OtherHeaders},
+    stamp::Stamp,
 };
 
 /// A time on the store's clock, measured from a store-specific starting point. Leases and retention
@@ -363,6 +366,19 @@ impl Record {
         });
     }
 
+    /// Returns the request's sender hash. A record without it, or with that of another attempt,
+    /// matches every retry.
+    pub fn sender(&self) -> Option<&HeaderHash> {
+        let stored = self.details.as_ref()?.sender.as_ref()?;
+        (stored.token == self.token).then_some(&stored.hash)
+    }
+
+    pub(super) fn set_sender(&mut self, hash: HeaderHash) {
+        let token = self.token;
+        Arc::make_mut(self.details.get_or_insert_default()).sender =
+            Some(AttemptSender { token, hash });
+    }
+
     /// Returns a copy marked unknown with [`UnknownReason::LeaseExpired`], whatever its state was.
     #[must_use]
     pub fn with_lease_expired(&self) -> Self {
@@ -407,6 +423,9 @@ impl Record {
         // The response answers the same attempt, so it must not reach anyone else either.
         if let Some(stored) = self.attempt_headers() {
             resolved.set_other_headers(stored.hashes, stored.predecessors);
+        }
+        if let Some(&hash) = self.sender() {
+            resolved.set_sender(hash);
         }
         resolved
     }

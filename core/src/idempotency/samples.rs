@@ -5,14 +5,15 @@
 
 use std::time::Duration;
 
-use http::{HeaderName, Method, StatusCode, header};
+use http::{HeaderName, Method, StatusCode, header, uri::PathAndQuery};
 
 use super::{
     Fingerprint, OtherHeaders,
     identity::caller::{CallerTag, RecordId},
     policy::{
-        BodyFormat, FingerprintRules, InFlight, KeyRules, Mode, OnStoreDown, OnUnknown, Policy,
-        ReplayRules, ScopeRules, ScopeSource, StatusClasses, StatusPattern,
+        AuthorizeRequest, BodyFormat, FingerprintRules, ForwardAuth, InFlight, KeyRules, Mode,
+        OnStoreDown, OnUnknown, Policy, ReplayRules, ScopeRules, ScopeSource, StatusClasses,
+        StatusPattern,
         probe_plan::{ProbePath, ProbePlan},
     },
     protocol::claim::{Claim, ClaimRequest},
@@ -62,6 +63,23 @@ pub fn policy() -> Policy {
     }
 }
 
+/// Returns the settings of a lookup at `/me`, which verifies `headers`.
+pub fn forward_auth(headers: &[&'static str]) -> Option<ForwardAuth> {
+    Some(ForwardAuth {
+        request: AuthorizeRequest {
+            method: Method::GET,
+            target: PathAndQuery::from_static("/me"),
+            written: None,
+        },
+        identity: "json:/id".parse().expect("a field"),
+        headers: headers
+            .iter()
+            .map(|name| HeaderName::from_static(name))
+            .collect(),
+        cache_ttl: Duration::ZERO,
+    })
+}
+
 /// Returns a probe for which 200 means "executed" and 404 means "not executed".
 pub fn probe_plan(settle: Option<Duration>) -> ProbePlan {
     ProbePlan {
@@ -83,6 +101,7 @@ pub fn claim_request(policy: &Policy) -> ClaimRequest {
         fingerprint: Fingerprint([8; 32]),
         caller: CallerTag([9; 32]),
         other_headers: None,
+        sender: None,
         route: RouteName::from("create-payment"),
         started_at: WallMillis(1_700_000_000_000),
         details: None,

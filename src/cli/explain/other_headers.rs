@@ -34,9 +34,9 @@ pub(super) fn lines(request: IdentifiedRequest<'_>, claim: &ClaimRequest) -> Vec
     };
     let (policy, selection) = (request.policy, request.select());
     let operation = selection.names(Hash::Operation);
-    let user = [Hash::User, Hash::Session, Hash::Credentials]
-        .map(|hash| selection.names(hash))
-        .concat();
+    let mut user = Hash::OF_USER.map(|hash| selection.names(hash)).concat();
+    user.sort_unstable_by_key(|name| name.as_str());
+    user.dedup();
 
     let mut lines = Vec::new();
     if request.key.is_request_hash() {
@@ -64,6 +64,12 @@ pub(super) fn lines(request: IdentifiedRequest<'_>, claim: &ClaimRequest) -> Vec
         let names = list(&labels);
         lines.push(format!(
             "{status} caller-changed if a retry differs in {names} (see caller_headers.exclude)"
+        ));
+    }
+    if !selection.names(Hash::TestMode).is_empty() {
+        let status = policy.conflict_status.as_u16();
+        lines.push(format!(
+            "{status} caller-changed if a retry has no credential for testing"
         ));
     }
     lines

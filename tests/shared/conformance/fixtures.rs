@@ -296,6 +296,7 @@ pub(crate) fn claim(number: u64, owner: u8) -> Claim {
         fingerprint: Fingerprint([owner; 32]),
         caller: CallerTag([7; 32]),
         other_headers: None,
+        sender: None,
         route: RouteName::from("create-payment"),
         started_at: WallMillis(1_796_000_000_000 + u64::from(owner)),
         details: None,

@@ -40,10 +40,14 @@ pub use self::{
     trusted_headers::{PeerTrust, strip_untrusted_headers},
     verified::{ClaimValue, ClientCertificate, UpstreamIdentity, VerifiedIdentity, VerifiedToken},
 };
-pub(super) use self::{credential::cookies, proof::Sharing};
 use self::{
     credential::{Credential, ScopeValue, scope_values},
     jwt::{Issuer, stable_issuer},
+};
+pub(super) use self::{
+    credential::{cookies, is_jwt_or_signature},
+    proof::Sharing,
+    role::is_replaced_by_verified_id,
 };
 use super::{
     digest::Digest, header_values::compared_values, key::IdempotencyKey, keyring::HashKey,
@@ -217,6 +221,7 @@ pub struct Caller {
     is_verified: bool,
     has_trusted_header: bool,
     pub(super) sharing: Sharing,
+    pub(super) is_guest: bool,
     uniqueness: Uniqueness,
 }
 
@@ -301,6 +306,7 @@ impl Caller {
             is_verified: has(|value| value.source.proof().is_verified),
             has_trusted_header: has(|value| matches!(value.source, ScopeSource::TrustedHeader(_))),
             sharing: Sharing::of(&values),
+            is_guest: has(|value| value.names_guest()),
             uniqueness: rules.uniqueness,
         })
     }

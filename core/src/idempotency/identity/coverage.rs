@@ -2,6 +2,8 @@
 //!
 //! `tests/fixtures/header-matrix.md` shows the result for each kind of scope, key and header.
 
+mod sender;
+
 use http::{HeaderName, header};
 
 use super::{
@@ -10,10 +12,7 @@ use super::{
     header_values::session_cookies,
     request::IdentifiedRequest,
 };
-use crate::idempotency::{
-    message::request::{connection_lists, trim_ows},
-    policy::ScopeSource,
-};
+use crate::idempotency::{message::request::connection_lists, policy::ScopeSource};
 
 /// A hash that a header can enter. A retry is compared with its record in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,7 +26,7 @@ pub enum Hash {
     CookiesInTag,
     /// With another value, it is another request.
     Fingerprint,
-    /// See [`OtherHeaders`](super::other_headers::OtherHeaders) for this and the remaining hashes.
+    /// See [`OtherHeaders`](super::other_headers::OtherHeaders) for this and the next three.
     User,
     /// Of `Cookie`, this covers only the session cookies.
     Session,
@@ -35,15 +34,15 @@ pub enum Hash {
     Credentials,
     /// With a key, this covers only dry runs.
     Operation,
+    /// With another value, a request that would be a retry is refused as another caller's.
+    Sender,
+    /// The sender hash covers only that this is a credential for testing, so it may be renewed.
+    TestMode,
 }
 
 impl Hash {
-    pub(super) const OF_OTHER_HEADERS: [Self; 4] = [
-        Self::User,
-        Self::Session,
-        Self::Credentials,
-        Self::Operation,
-    ];
+    /// The hashes in which a difference may mean another user, besides the caller tag.
+    pub const OF_USER: [Self; 4] = [Self::User, Self::Session, Self::Credentials, Self::Sender];
 }
 
 /// Why a header enters no hash, so that a retry may change it.
@@ -81,51 +80,65 @@ impl IdentifiedRequest<'_> {
             (Hash::CookiesInTag, is_cookie && self.compares_all_cookies()),
             (Hash::Fingerprint, self.is_in_fingerprint(name)),
         ]);
-        match self.other_hashes(name, role) {
-            Ok(other) => hashes.extend(other),
-            Err(exemption) if hashes.is_empty() => return Err(exemption),
-            Err(_) => {}
+        if let Some(exemption) = self.exemption_by_setting(name) {
+            return if hashes.is_empty() {
+                Err(exemption)
+            } else {
+                Ok(hashes)
+            };
         }
-        Ok(hashes)
+
+        let kinds = Name::in_request(name, self.headers);
+        let without_other_headers = hashes.len();
+        hashes.extend(self.other_hashes(name, role, &kinds));
+        hashes.extend(self.sender_hash(name, role, &kinds, &hashes));
+
+        // The upstream never gets a hop-by-hop header (RFC 9110 §7.6.1).
+        let is_hop_by_hop = hashes.len() > without_other_headers
+            && connection_lists(self.headers, |listed| listed == name.as_str());
+        if is_hop_by_hop {
+            hashes.truncate(without_other_headers);
+        }
+
+        match role {
+            _ if !hashes.is_empty() => Ok(hashes),
+            _ if is_hop_by_hop => Err(Exemption::HopByHop),
+            Some(_) => Err(Exemption::NotNeededForCaller),
+            None if self.key.is_request_hash() => Err(Exemption::Ignored),
+            None => Err(Exemption::HasKey),
+        }
     }
 
-    fn other_hashes(&self, name: &HeaderName, role: Option<Role>) -> Result<Vec<Hash>, Exemption> {
-        let scope = &self.policy.scope;
-        if scope.caller_headers.exclude.contains(name) {
-            return Err(Exemption::Excluded);
+    fn exemption_by_setting(&self, name: &HeaderName) -> Option<Exemption> {
+        if self.policy.scope.caller_headers.exclude.contains(name) {
+            return Some(Exemption::Excluded);
         }
-        if self.policy.outcome.is_webhook() {
-            return Err(Exemption::Webhook);
-        }
+        self.policy
+            .outcome
+            .is_webhook()
+            .then_some(Exemption::Webhook)
+    }
+
+    /// Returns the hashes of [`OtherHeaders`](super::other_headers::OtherHeaders) that a header
+    /// enters. Older instances compute them too, so compare anything new in [`Hash::Sender`].
+    fn other_hashes(&self, name: &HeaderName, role: Option<Role>, kinds: &Name<'_>) -> Vec<Hash> {
         if name == header::COOKIE && session_cookies(self.headers).is_empty() {
-            return Err(Exemption::Ignored);
+            return Vec::new();
         }
 
-        let kinds = Name::new(name);
-        let is_shared = self.sharing != Sharing::OneUser;
-        let is_guest = self.sharing == Sharing::Guests;
-        let is_credential = || is_credential_header(name) || scope.lookup_headers().contains(name);
         let has_key = !self.key.is_request_hash();
+        let is_shared = self.sharing != Sharing::OneUser;
         let is_user = role.is_none() && has_key && is_shared && kinds.is(Kind::User);
-        let is_operation = role.is_none() && self.is_of_operation(name, &kinds);
+        let is_guest_credential = self.sharing == Sharing::Guests
+            && (is_credential_header(name) || self.policy.scope.lookup_headers().contains(name));
+        let is_operation = role.is_none() && self.is_of_operation(kinds);
 
-        let hashes = those_that_apply([
+        those_that_apply([
             (Hash::User, is_user),
             (Hash::Session, is_shared && name == header::COOKIE),
-            (Hash::Credentials, is_guest && is_credential()),
+            (Hash::Credentials, is_guest_credential),
             (Hash::Operation, is_operation),
-        ]);
-        if hashes.is_empty() {
-            return Err(match role {
-                Some(_) => Exemption::NotNeededForCaller,
-                None if has_key => Exemption::HasKey,
-                None => Exemption::Ignored,
-            });
-        }
-        if connection_lists(self.headers, |listed| listed == name.as_str()) {
-            return Err(Exemption::HopByHop);
-        }
-        Ok(hashes)
+        ])
     }
 
     pub(super) fn compares_all_cookies(&self) -> bool {
@@ -145,16 +158,12 @@ impl IdentifiedRequest<'_> {
             || self.policy.fingerprint.headers.contains(name)
     }
 
-    fn is_of_operation(&self, name: &HeaderName, kinds: &Name<'_>) -> bool {
-        if !self.key.is_request_hash() {
-            return kinds.is(Kind::DryRun);
+    fn is_of_operation(&self, kinds: &Name<'_>) -> bool {
+        if self.key.is_request_hash() {
+            !kinds.is_ignored()
+        } else {
+            kinds.is(Kind::DryRun)
         }
-
-        // `If-None-Match: *` forbids overwriting (RFC 9110 §13.1.2), and never comes from a cache.
-        let mut lines = self.headers.get_all(name).iter();
-        !kinds.is_ignored()
-            || (name == header::IF_NONE_MATCH
-                && lines.any(|line| trim_ows(line.as_bytes()) == b"*"))
     }
 }
 

@@ -1,39 +1,60 @@
 //! The table of header names, which says what a name alone suggests. From that and from a route's
 //! settings, [`coverage`](super::coverage) decides which hashes a header enters.
 
-use std::{cell::OnceCell, sync::LazyLock};
+use std::{cell::OnceCell, slice, sync::LazyLock};
 
-use http::HeaderName;
+use http::{HeaderMap, HeaderName};
+use regex::bytes::Regex;
 
+use self::Condition::{Always, Beside, With, Without};
 use super::{digest::Digest, other_headers::DOMAIN};
-use crate::idempotency::message::request::is_same_name;
+use crate::idempotency::message::request::{is_same_name, split_unquoted, without_parameters};
 
-/// A name has a [`Kind`] if it has one of a row's texts in that row's [`Place`]. It can have several.
+/// A header has a [`Kind`] if its name has one of a row's texts in that row's [`Place`], and the
+/// row's [`Condition`] holds. It can have several kinds.
 #[rustfmt::skip]
-const TABLE: &[(Kind, Place, &[&str])] = &[
+const TABLE: &[(Kind, Place, &[&str], Condition)] = &[
     // These rows are frozen, because record IDs, caller tags and fingerprints depend on them.
-    (Kind::Host,           Place::Whole,       &["forwarded", "x-forwarded-host"]),
-    (Kind::Tenant,         Place::Ending,      TENANT_ENDINGS),
-    (Kind::Credential,     Place::Ending,      CREDENTIAL_ENDINGS),
-    (Kind::Credential,     Place::LastLetters, CREDENTIAL_WORDS),
-    (Kind::PerRequest,     Place::LastLetters, PER_REQUEST_WORDS),
-    (Kind::Client,         Place::Whole,       CLIENT_HEADERS),
-    (Kind::MethodOverride, Place::Alias,       &METHOD_OVERRIDES),
-    (Kind::Operation,      Place::Alias,       &OPERATION_HEADERS),
-    // These rows may grow, as `docs/upgrading.md` describes.
-    (Kind::Tool,           Place::Whole,       TOOL_HEADERS),
-    (Kind::Csrf,           Place::Anywhere,    &["antiforgery", "csrf", "nonce", "requesttoken", "xsrf"]),
-    (Kind::User,           Place::LastWords,   USER_ENDINGS),
-    (Kind::DryRun,         Place::Letters,     &["dryrun"]),
-    (Kind::DryRun,         Place::Start,       &["precognition"]),
-    (Kind::DryRun,         Place::Whole,       &["x-up-validate"]),
-    (Kind::Ignored,        Place::Alias,       IGNORED_NAMES),
-    (Kind::Ignored,        Place::Start,       IGNORED_PREFIXES),
-    (Kind::Ignored,        Place::Letters,     IGNORED_WORDS),
+    (Kind::Host,           Place::Whole,       HOST_HEADERS,          Always),
+    (Kind::Tenant,         Place::Ending,      TENANT_ENDINGS,        Always),
+    (Kind::Credential,     Place::Ending,      CREDENTIAL_ENDINGS,    Always),
+    (Kind::Credential,     Place::LastLetters, CREDENTIAL_WORDS,      Always),
+    (Kind::PerRequest,     Place::LastLetters, PER_REQUEST_WORDS,     Always),
+    (Kind::Client,         Place::Whole,       CLIENT_HEADERS,        Always),
+    (Kind::MethodOverride, Place::Alias,       &METHOD_OVERRIDES,     Always),
+    (Kind::Operation,      Place::Alias,       &OPERATION_HEADERS,    Always),
+
+    // These rows may grow, as `docs/upgrading.md` describes. Older instances compute the hashes of
+    // `User` and `DryRun` too, so a new name of such a kind belongs in the last group.
+    (Kind::Tool,           Place::Whole,       TOOL_HEADERS,          Always),
+    (Kind::Csrf,           Place::Anywhere,    CSRF_WORDS,            Always),
+    (Kind::User,           Place::LastWords,   USER_ENDINGS,          Always),
+    (Kind::DryRun,         Place::Letters,     &["dryrun"],           Always),
+    (Kind::DryRun,         Place::Start,       &["precognition"],     Always),
+    (Kind::DryRun,         Place::Whole,       &["x-up-validate"],    Always),
+    (Kind::Ignored,        Place::Alias,       IGNORED_NAMES,         Always),
+    (Kind::Ignored,        Place::Start,       IGNORED_PREFIXES,      Always),
+    (Kind::Ignored,        Place::Letters,     IGNORED_WORDS,         Always),
+    // `*` forbids overwriting (RFC 9110 §13.1.2), and never comes from a browser's cache.
+    (Kind::Ignored,        Place::Alias,       &["if-none-match"],    Without(&["*"])),
+    // A browser asks for the rest of a page that was cut off. An API may paginate by `Range` alone.
+    (Kind::Ignored,        Place::Alias,       &["range"],            Beside("if-range")),
+    // Only these members are those of RFC 9218. An application may mean its own priority.
+    (Kind::Ignored,        Place::Alias,       &["priority"],         With(&["u", "i"])),
+    (Kind::NeverIgnored,   Place::Alias,       NEVER_IGNORED,         Always),
+
+    // These rows select headers for the sender hash.
+    (Kind::StableUser,     Place::LastWords,   STABLE_USER_ENDINGS,   Always),
+    (Kind::Certificate,    Place::Letters,     CERTIFICATE_WORDS,     Always),
+    (Kind::OriginalPath,   Place::Alias,       ORIGINAL_PATH_HEADERS, Always),
+    (Kind::Validation,     Place::Letters,     &["validateonly"],     Without(&["false"])),
+    (Kind::Validation,     Place::Alias,       &["prefer"],           With(&["tx=rollback"])),
+    (Kind::Signature,      Place::LastLetters, CREDENTIAL_WORDS,      Always),
+    (Kind::Signature,      Place::Ending,      &["sig", "sign"],      Always),
 ];
 
 /// What a name suggests about its header.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
 pub enum Kind {
     /// It has the host name that the client used, which may select a tenant.
     Host,
@@ -59,10 +80,22 @@ pub enum Kind {
     DryRun,
     /// It describes the client, a hop or one attempt, so a retry without a key may change it.
     Ignored,
+    /// It tells operations apart, although it looks as if it were ignored.
+    NeverIgnored,
+    /// It names a user, by a value that the user keeps. A device ID or a certificate can change.
+    StableUser,
+    /// It describes the client's TLS certificate.
+    Certificate,
+    /// It has a part of the path that a proxy has removed, which may select a tenant.
+    OriginalPath,
+    /// It asks for a dry run, like [`Self::DryRun`], but an older release does not compare it.
+    Validation,
+    /// It is a credential that changes with each attempt.
+    Signature,
 }
 
 /// Where a name must have a text.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, strum::IntoStaticStr)]
 enum Place {
     Whole,
     /// The whole name, with `_` for any `-`.
@@ -78,6 +111,20 @@ enum Place {
     /// At the end of those, or before one of the [`QUALIFIERS`] there.
     Ending,
 }
+
+/// What a row requires of the request, besides the name.
+#[derive(Clone, Copy)]
+enum Condition {
+    Always,
+    /// The header has one of these [members](Name::has_member).
+    With(&'static [&'static str]),
+    Without(&'static [&'static str]),
+    /// The request also has this header.
+    Beside(&'static str),
+}
+
+/// Frozen: see `docs/upgrading.md`.
+const HOST_HEADERS: &[&str] = &["forwarded", "x-forwarded-host"];
 
 /// Words that mark a credential at the end of a name, as in `X-Auth-Token`.
 /// Frozen: see `docs/upgrading.md`.
@@ -116,6 +163,8 @@ const PER_REQUEST_WORDS: &[&str] = &[
     "antiforgery", "captcha", "correlation", "csrf", "idempoten", "nonce", "proxyauthorization",
     "requestkey", "requesttoken", "requestverification", "secfetch", "trace", "turnstile", "xsrf",
 ];
+
+const CSRF_WORDS: &[&str] = &["antiforgery", "csrf", "nonce", "requesttoken", "xsrf"];
 
 /// Whole names that look like credentials, but that a tool adds unasked and that say nothing about
 /// the user. Adding one changes caller tags, as `docs/upgrading.md` allows.
@@ -158,15 +207,16 @@ const OPERATION_HEADERS: [&str; 3] = ["next-action", "soapaction", "x-amz-target
 const IGNORED_NAMES: &[&str] = &[
     // These describe the client.
     "accept", "accept-charset", "accept-encoding", "cache-control", "cookie", "device-memory",
-    "dnt", "downlink", "dpr", "early-data", "ect", "pragma", "priority", "rtt", "save-data",
+    "dnt", "downlink", "dpr", "early-data", "ect", "pragma", "rtt", "save-data",
     "upgrade-insecure-requests", "viewport-width",
-    // A browser adds these by itself, because it has cached an earlier response.
-    "available-dictionary", "dictionary-id", "if-modified-since", "if-none-match", "if-range",
+    // A browser adds these by itself, because of an earlier response.
+    "available-dictionary", "dictionary-id", "if-modified-since", "if-range",
+    "secure-session-skipped",
     // These describe the transport.
-    "alt-used", "cdn-loop", "connection", "expect", "forwarded", "host", "http2-settings",
+    "alt-used", "connection", "expect", "forwarded", "host", "http2-settings",
     "keep-alive", "max-forwards", "proxy-connection", "te", "trailer", "transfer-encoding",
     "upgrade", "via", "x-appengine-user-ip", "x-nf-client-connection-ip", "x-originating-ip",
-    "x-real-ip", "x-remote-addr",
+    "x-real-ip", "x-remote-addr", "remote-host",
     // These describe the bytes of the body, which the fingerprint may normalize.
     "content-digest", "content-length", "content-md5", "content-type", "digest", "repr-digest",
     "x-amz-content-sha256",
@@ -178,32 +228,64 @@ const IGNORED_NAMES: &[&str] = &[
     "adrum", "b3", "baggage", "cart-hash", "dpop", "hx-current-url", "newrelic", "request-context",
     "singularityheader", "sw8", "x-acf-sensor-data", "x-amz-cf-id", "x-amzn-oidc-data",
     "x-arr-log-id", "x-dtc", "x-dtpc", "x-dtreferer", "x-fapi-interaction-id", "x-goog-api-client",
-    "x-inertia-version", "x-socket-id", "x-unique-id", "x-varnish",
+    "x-inertia-version", "x-socket-id", "x-unique-id", "x-varnish", "x-highlight-request",
     // Platforms and queues add these, and oncegate itself removes the last.
-    "function-execution-id", "rndr-id", "upstash-retried", "x-appengine-request-log-id",
-    "x-aws-sqsd-receive-count", "x-cloudtasks-tasketa", "x-cloudtasks-taskexecutioncount",
-    "x-cloudtasks-taskpreviousresponse", "x-ot-span-context", "idempotency-record-id",
+    "aeg-delivery-count", "function-execution-id", "rndr-id", "upstash-retried",
+    "x-appengine-request-log-id", "x-appengine-tasketa", "x-appengine-taskexecutioncount",
+    "x-appengine-taskpreviousresponse", "x-aws-sqsd-receive-count", "x-cloudtasks-tasketa",
+    "x-cloudtasks-taskexecutioncount", "x-cloudtasks-taskpreviousresponse", "x-ot-span-context",
+    "idempotency-record-id",
 ];
 
 #[rustfmt::skip]
 const IGNORED_PREFIXES: &[&str] = &[
-    "akamai-", "amz-sdk-", "cf-", "cloudfront-", "fastly-", "fly-", "incap-", "sec-", "sw8-",
-    "x-akamai-", "x-azure-", "x-b3-", "x-datadog-", "x-envoy-", "x-firebase-", "x-forwarded",
-    "x-instana-", "x-ja3", "x-ja4", "x-newrelic-", "x-stainless-", "x-vercel-",
+    "akamai-", "amz-sdk-", "cdn-", "cf-", "cloudfront-", "fastly-", "fly-", "incap-", "pinpoint-",
+    "sec-", "sw8-", "x-akamai-", "x-azure-", "x-b3-", "x-cf-instance", "x-datadog-", "x-envoy-",
+    "x-firebase-", "x-forwarded", "x-instana-", "x-ja3", "x-ja4", "x-kpsdk-", "x-newrelic-",
+    "x-stainless-", "x-vercel-",
 ];
 
 #[rustfmt::skip]
 const IGNORED_WORDS: &[&str] = &[
     "antiforgery", "attempt", "captcha", "clientip", "clientport", "connectingip", "correlation",
-    "csrf", "forwardedfor", "nonce", "proxyauthorization", "realport", "requestid", "requesttoken",
-    "requestverification", "retry", "spanid", "timestamp", "trace", "turnstile", "xsrf",
+    "csrf", "forwardedfor", "loguuid", "nonce", "proxyauthorization", "realport", "requestid",
+    "requesttoken", "requestuuid", "requestverification", "retry", "spanid", "timestamp", "trace",
+    "turnstile", "xsrf",
 ];
+
+/// The first has the host name that the client used, and the others its own ID of the operation.
+const NEVER_IGNORED: &[&str] = &["cdn-host", "paypal-request-id", "repeatability-request-id"];
 
 #[rustfmt::skip]
 const USER_ENDINGS: &[&str] = &[
     "client-cert", "client-dn", "device-id", "email", "identity", "init-data", "login", "member",
     "member-id", "msisdn", "x-uid",
 ];
+
+const STABLE_USER_ENDINGS: &[&str] = &["email", "login", "member", "member-id", "x-uid"];
+
+const CERTIFICATE_WORDS: &[&str] = &["clientcert", "subjectdn", "viewercert"];
+
+const ORIGINAL_PATH_HEADERS: &[&str] = &["x-envoy-original-path", "x-forwarded-prefix"];
+
+/// Broader patterns would also match the cookies of analytics and chat widgets, which change often.
+pub(super) static SESSION_COOKIE: LazyLock<Regex> = LazyLock::new(|| {
+    let pattern = r"(?ix-u) \A (?: __Host- | __Secure- )? (?:
+        session | session_?id | sid | connect\.sid | JSESSIONID | PHPSESSID | ASP\.NET_SessionId
+        | \.ASPXAUTH | \.AspNetCore\.Cookies.* | \.AspNetCore\.Identity\.Application.*
+        | laravel[_-]session | _.*_session | wordpress_logged_in_.* | wp_woocommerce_session_.*
+        | .*session-token.* | sb-.*-auth-token.* | _oauth2_proxy
+        | access_token | auth_token | token | jwt
+    ) \z";
+    Regex::new(pattern).expect("invariant: the pattern is valid")
+});
+
+/// The session cookies that only the sender hash covers, as `NAME=VALUE`. Page counters have names
+/// such as `sbjs_session` too, so that ending needs the value with which Laravel's cookies start.
+pub(super) static SENDER_COOKIE: LazyLock<Regex> = LazyLock::new(|| {
+    let pattern = r"(?x-u) \A [^=]* (?: (?i: session_token ) = | (?i: [_-]session ) =eyJpdiI6 )";
+    Regex::new(pattern).expect("invariant: the pattern is valid")
+});
 
 /// The kinds that tie a header to the caller. They exclude each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -217,6 +299,8 @@ pub(crate) enum CallerKind {
 pub struct Name<'a> {
     text: &'a str,
     letters: OnceCell<String>,
+    /// The headers of its request. Without them, only rows without a condition can match.
+    headers: Option<&'a HeaderMap>,
 }
 
 impl<'a> Name<'a> {
@@ -225,13 +309,21 @@ impl<'a> Name<'a> {
         Self {
             text: name.as_ref(),
             letters: OnceCell::new(),
+            headers: None,
+        }
+    }
+
+    pub(super) fn in_request(name: &'a HeaderName, headers: &'a HeaderMap) -> Self {
+        Self {
+            headers: Some(headers),
+            ..Self::new(name)
         }
     }
 
     /// Returns whether a row of `kind` matches the name.
     pub fn is(&self, kind: Kind) -> bool {
         let mut rows = TABLE.iter().filter(|(of_row, ..)| *of_row == kind);
-        rows.any(|&(_, place, texts)| self.has(place, texts))
+        rows.any(|&(_, place, texts, condition)| self.has(place, texts) && self.meets(condition))
     }
 
     pub(super) fn caller_kind(&self) -> Option<CallerKind> {
@@ -256,7 +348,13 @@ impl<'a> Name<'a> {
         let is_any = |kinds: &[Kind]| kinds.iter().any(|&kind| self.is(kind));
 
         // A hop that authenticates users names them in a header such as `X-Forwarded-Email`.
-        is_any(&[Kind::Client, Kind::Tool, Kind::Ignored]) && !is_any(&[Kind::User, Kind::DryRun])
+        is_any(&[Kind::Client, Kind::Tool, Kind::Ignored])
+            && !is_any(&[
+                Kind::NeverIgnored,
+                Kind::User,
+                Kind::DryRun,
+                Kind::Validation,
+            ])
     }
 
     fn has(&self, place: Place, texts: &[&str]) -> bool {
@@ -285,6 +383,35 @@ impl<'a> Name<'a> {
                 stems(self.letters(), QUALIFIERS).any(has_ending) || has_ending(self.letters())
             }
         }
+    }
+
+    fn meets(&self, condition: Condition) -> bool {
+        match (condition, self.headers) {
+            (Always, _) => true,
+            (With(members), Some(headers)) => self.has_member(headers, members),
+            (Without(members), Some(headers)) => !self.has_member(headers, members),
+            (Beside(other), Some(headers)) => headers.contains_key(other),
+            (With(_) | Without(_) | Beside(_), None) => false,
+        }
+    }
+
+    /// Returns whether the header's list has one of the `wanted` members, in any case. `u` is also
+    /// found in `u=1`, and `tx=rollback` in `tx = "rollback"; x`.
+    fn has_member(&self, headers: &HeaderMap, wanted: &[&str]) -> bool {
+        let lines = headers.get_all(self.text).iter();
+        let mut members =
+            lines.flat_map(|line| split_unquoted(line.as_bytes(), b',').unwrap_or_default());
+
+        members.any(|member| {
+            let member = String::from_utf8_lossy(without_parameters(member)).to_lowercase();
+            match member.split_once('=') {
+                Some((name, value)) => {
+                    let (name, value) = (name.trim(), value.trim().trim_matches('"'));
+                    wanted.contains(&name) || wanted.contains(&&*format!("{name}={value}"))
+                }
+                None => wanted.contains(&&*member),
+            }
+        })
     }
 
     fn letters(&self) -> &str {
@@ -330,18 +457,26 @@ pub fn selects_operation(name: &str) -> bool {
     !is_common(name) && (is(Kind::Operation) || is(Kind::MethodOverride))
 }
 
-/// Returns a digest of the lists that [`Name::is_ignored`] uses, so that they can grow later.
+/// Returns a digest of the table with its conditions, and of the cookies. A record without a key
+/// stores it, so that a release with other lists does not take a retry for another operation.
 pub(super) fn digest_of_lists() -> Digest {
     static DIGEST: LazyLock<Digest> = LazyLock::new(|| {
         let mut digest = Digest::new(DOMAIN);
-        for list in [
-            IGNORED_NAMES,
-            IGNORED_PREFIXES,
-            IGNORED_WORDS,
-            TOOL_HEADERS,
-            USER_ENDINGS,
-        ] {
-            digest.list(list.iter().map(|entry| entry.as_bytes()));
+        for (kind, place, texts, condition) in TABLE {
+            let (label, arguments) = match condition {
+                Always => ("always", &[][..]),
+                With(members) => ("with", *members),
+                Without(members) => ("without", *members),
+                Beside(other) => ("beside", slice::from_ref(other)),
+            };
+
+            let labels = [kind.into(), place.into(), label];
+            for list in [&labels, *texts, arguments] {
+                digest.list(list.iter().map(|text| text.as_bytes()));
+            }
+        }
+        for cookies in [&SESSION_COOKIE, &SENDER_COOKIE] {
+            digest.part(cookies.as_str().as_bytes());
         }
         digest
     });
@@ -437,8 +572,38 @@ mod tests {
     fn digest_changes_only_with_the_lists() {
         assert_eq!(
             hex::encode(&digest_of_lists().finish()[..8]),
-            "ea65c43309b75fd1"
+            "a1dd164fb201f7f6"
         );
+    }
+
+    #[test]
+    fn text_must_be_in_the_place_that_its_row_names() {
+        let too_long = format!("x-hmac-{}", "a".repeat(MAX_EXAMINED_LETTERS - 3));
+
+        for (kind, matching, other) in [
+            (Kind::Operation, "x_amz_target", "x-amz-targets"),
+            (Kind::DryRun, "precognition-a", "x-precognition"),
+            (Kind::DryRun, "x-dry_run-a", "x-laundry"),
+            (Kind::User, "x_member_id", "x-remember"),
+            (Kind::User, "login", "x-login-a"),
+            (Kind::Signature, &too_long[..too_long.len() - 1], &too_long),
+            (Kind::Signature, "x-sig-id", "x-sig-a"),
+        ] {
+            assert!(Name::new(matching).is(kind), "{matching}");
+            assert!(!Name::new(other).is(kind), "{other}");
+        }
+    }
+
+    #[test]
+    fn operation_is_selected_by_its_name_or_a_method_override() {
+        for (name, expected) in [
+            ("soapaction", true),
+            ("x_http_method", true),
+            ("host", false),
+            ("x-a", false),
+        ] {
+            assert_eq!(selects_operation(name), expected, "{name}");
+        }
     }
 
     #[test]

@@ -1,27 +1,16 @@
 //! Takes the compared parts from the headers of which not every byte counts.
 
-use std::sync::LazyLock;
-
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use http::{HeaderMap, HeaderName, HeaderValue, header};
-use regex::bytes::Regex;
 
-use super::caller::cookies;
+use super::{
+    caller::cookies,
+    header_names::{SENDER_COOKIE, SESSION_COOKIE},
+};
 use crate::idempotency::{
     message::request::{split_unquoted, trim_ows},
     policy::ScopeRules,
 };
-
-/// Broader patterns would also match the cookies of analytics and chat widgets, which change often.
-static SESSION_COOKIE: LazyLock<Regex> = LazyLock::new(|| {
-    let pattern = r"(?ix-u) \A (?: __Host- | __Secure- )? (?:
-        session | session_?id | sid | connect\.sid | JSESSIONID | PHPSESSID | ASP\.NET_SessionId
-        | \.ASPXAUTH | \.AspNetCore\.Cookies.* | \.AspNetCore\.Identity\.Application.*
-        | laravel[_-]session | _.*_session | wordpress_logged_in_.* | wp_woocommerce_session_.*
-        | .*session-token.* | sb-.*-auth-token.* | _oauth2_proxy
-        | access_token | auth_token | token | jwt
-    ) \z";
-    Regex::new(pattern).expect("invariant: the pattern is valid")
-});
 
 /// Returns the values of a compared header. Of `Forwarded` (RFC 7239), only the hosts count by
 /// default, because a retry may come from another address.
@@ -50,14 +39,53 @@ fn forwarded_host(parameter: &[u8]) -> Option<&[u8]> {
     prefix.eq_ignore_ascii_case(PREFIX).then_some(host)
 }
 
-/// Returns the name and value of each session cookie that has a value, sorted.
+/// Returns the name and value of each cookie in the session hash, sorted.
 pub(super) fn session_cookies(headers: &HeaderMap) -> Vec<[&[u8]; 2]> {
+    cookies_with_value(headers, |[name, _]| SESSION_COOKIE.is_match(name))
+}
+
+/// Returns the session cookies that the sender hash covers: all of them, unless the request also
+/// has a session hash.
+pub(super) fn sender_cookies(headers: &HeaderMap, has_session_hash: bool) -> Vec<[&[u8]; 2]> {
+    cookies_with_value(headers, |cookie @ [name, _]| {
+        if SESSION_COOKIE.is_match(name) {
+            return !has_session_hash;
+        }
+        SENDER_COOKIE.is_match(&cookie.join(&b'='))
+    })
+}
+
+fn cookies_with_value(
+    headers: &HeaderMap,
+    is_wanted: impl Fn(&[&[u8]; 2]) -> bool,
+) -> Vec<[&[u8]; 2]> {
     let mut found: Vec<_> = cookies(headers)
-        .filter(|cookie| !cookie.value.is_empty() && SESSION_COOKIE.is_match(cookie.name))
+        .filter(|cookie| !cookie.value.is_empty())
         .map(|cookie| [cookie.name, cookie.value])
+        .filter(is_wanted)
         .collect();
     found.sort_unstable();
     found
+}
+
+/// Returns whether `test` or `sandbox` is one of the first two words of a credential, as in
+/// `sk_test_…`. A scheme does not count as a word, and both halves of Basic are credentials.
+pub(super) fn is_test_credential(value: &[u8]) -> bool {
+    let has_marker = |credential: &[u8]| {
+        let words = credential.split(|byte| !byte.is_ascii_alphanumeric());
+        let mut first_two = words.filter(|word| !word.is_empty()).take(2);
+        first_two
+            .any(|word| word.eq_ignore_ascii_case(b"test") || word.eq_ignore_ascii_case(b"sandbox"))
+    };
+
+    let value = trim_ows(value);
+    let (scheme, credential) = value.split_at(memchr::memchr(b' ', value).unwrap_or(0));
+    if scheme.eq_ignore_ascii_case(b"basic")
+        && let Ok(pair) = STANDARD.decode(trim_ows(credential))
+    {
+        return pair.splitn(2, |&byte| byte == b':').any(has_marker);
+    }
+    has_marker(scheme) || has_marker(credential)
 }
 
 /// Returns the parts of Envoy's `X-Forwarded-Client-Cert` that identify the client.

@@ -80,11 +80,11 @@ pub struct HeaderHash {
 impl HeaderHash {
     /// A reload or a later release can change which headers are selected. Identical requests then
     /// have different `values`, which must not make a retry execute again.
-    fn differs_from(&self, first: &Self) -> bool {
+    pub(crate) fn differs_from(&self, first: &Self) -> bool {
         self.rules == first.rules && self.values != first.values
     }
 
-    fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.values == Self::default().values
     }
 }

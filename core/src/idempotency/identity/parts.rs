@@ -77,11 +77,20 @@ impl ComparedParts<'_> {
             checksums.push(self.checksum(key, name.as_str(), Some(&self.hash_header(name))));
         }
 
-        let other = Hash::OF_OTHER_HEADERS.map(|hash| selection.names(hash));
-        for name in other.concat().into_iter().take(MAX_CHOSEN_NAMES) {
+        let hashes = Hash::OF_USER.into_iter().chain([Hash::Operation]);
+        let other = hashes.flat_map(|hash| {
+            selection
+                .names(hash)
+                .into_iter()
+                .map(move |name| (name, hash))
+        });
+        for (name, hash) in other.take(MAX_CHOSEN_NAMES) {
             let is_cookie = name == header::COOKIE;
             let label = if is_cookie { "session" } else { name.as_str() };
-            checksums.push(self.checksum(key, label, Some(&self.request.hash_header(name))));
+            checksums.push(self.checksum(key, label, Some(&self.request.hash_header(name, hash))));
+        }
+        if !selection.names(Hash::TestMode).is_empty() {
+            checksums.push(self.checksum(key, "test-credential", None));
         }
         checksums.join(" ")
     }

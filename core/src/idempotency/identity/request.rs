@@ -16,6 +16,9 @@ use super::{
 };
 use crate::idempotency::{message::request::trim_ows, policy::Policy};
 
+/// Frozen: see `docs/upgrading.md`.
+const TEST_MODE_DOMAIN: &str = "oncegate/test-mode/v1";
+
 /// A request whose key and caller are known.
 #[derive(Clone, Copy)]
 pub struct IdentifiedRequest<'a> {
@@ -32,6 +35,8 @@ pub struct IdentifiedRequest<'a> {
     pub(crate) hash_key: &'a HashKey,
     /// Who else could have that record.
     pub(super) sharing: Sharing,
+    /// Whether another guest could, also where `sharing` does not show that.
+    pub(super) is_guest: bool,
 }
 
 /// The headers of a request that enter a hash, sorted, with an entry for each of their hashes.
@@ -52,10 +57,10 @@ impl<'a> IdentifiedRequest<'a> {
     ) -> Self {
         // Honest retries often have a rewritten session cookie. Two users do not choose the same
         // random key, so comparing that cookie would then only refuse such retries.
-        let sharing = if key.looks_random() {
-            Sharing::OneUser
+        let (sharing, is_guest) = if key.looks_random() {
+            (Sharing::OneUser, false)
         } else {
-            caller.sharing
+            (caller.sharing, caller.is_guest)
         };
 
         Self {
@@ -66,6 +71,7 @@ impl<'a> IdentifiedRequest<'a> {
             id: RecordId::derive(namespace, caller, key).keyed(hash_key),
             hash_key,
             sharing,
+            is_guest,
         }
     }
 
@@ -74,7 +80,7 @@ impl<'a> IdentifiedRequest<'a> {
     pub fn select(self) -> Selection<'a> {
         // This runs for every request, and most headers have a name that needs no closer look.
         let scope = &self.policy.scope;
-        let is_plain = self.sharing == Sharing::OneUser
+        let is_plain = !self.may_be_shared()
             && !self.key.is_request_hash()
             && self.policy.fingerprint.headers.is_empty()
             && scope.caller_headers.include.is_empty()
@@ -96,12 +102,13 @@ impl<'a> IdentifiedRequest<'a> {
         }
     }
 
-    /// Returns the HMAC of a header's name, and of what the other headers compare of its values.
-    pub(super) fn hash_header(&self, name: &HeaderName) -> [u8; 32] {
+    /// Returns the HMAC of a header's name, and of what `hash` compares of its values.
+    pub(super) fn hash_header(&self, name: &HeaderName, hash: Hash) -> [u8; 32] {
         let lines = self.headers.get_all(name).iter();
         let lines = lines.map(|line| trim_ows(line.as_bytes()));
 
         let values: Vec<&[u8]> = match name.as_str() {
+            "cookie" if hash == Hash::Sender => self.sender_cookies().concat(),
             "cookie" => session_cookies(self.headers).concat(),
             "x-forwarded-client-cert" => lines.flat_map(certificate_identity).collect(),
             _ => lines.collect(),
@@ -171,14 +178,7 @@ impl<'a> Selection<'a> {
         }
 
         if key.is_request_hash() {
-            let configured = exclude.iter().chain(policy.scope.lookup_headers());
-            let mut names = Vec::from_iter(configured.map(|name| name.as_str().as_bytes()));
-            names.sort_unstable();
-
-            let mut digest = digest_of_lists();
-            digest.list(names.into_iter());
-            hashes.operation.rules = prefix(&digest.finish());
-
+            hashes.operation.rules = self.rules_without_key();
             for mac in &operation {
                 hashes.filter.insert(mac);
             }
@@ -186,17 +186,64 @@ impl<'a> Selection<'a> {
         Some(hashes)
     }
 
+    /// Returns the sender hash, or `None` on a webhook route.
+    pub(crate) fn sender(&self) -> Option<HeaderHash> {
+        let IdentifiedRequest {
+            policy,
+            key,
+            hash_key,
+            ..
+        } = self.request;
+        if policy.outcome.is_webhook() {
+            return None;
+        }
+
+        // A renewed credential may come in another header, so its name is not covered.
+        let mut macs = self.macs(Hash::Sender);
+        if !self.names(Hash::TestMode).is_empty() {
+            macs.push(hash_key.apply(DOMAIN, Digest::new(TEST_MODE_DOMAIN).finish()));
+        }
+
+        let mut hash = combine(&macs);
+        if key.is_request_hash() {
+            hash.rules = self.rules_without_key();
+        }
+        Some(hash)
+    }
+
+    /// Hashes the lists and settings that select the headers of a request without a key.
+    fn rules_without_key(&self) -> [u8; 4] {
+        let scope = &self.request.policy.scope;
+        let configured = scope
+            .caller_headers
+            .exclude
+            .iter()
+            .chain(scope.lookup_headers());
+        let mut names = Vec::from_iter(configured.map(|name| name.as_str().as_bytes()));
+        names.sort_unstable();
+
+        let mut digest = digest_of_lists();
+        digest.list(names.into_iter());
+        prefix(&digest.finish())
+    }
+
     /// Returns the headers of this request without a key that the `first` one lacked, or in which
     /// it had another value. With dozens of headers, the filter can miss one.
     pub fn changed_headers(&self, first: &OtherHeaders) -> Vec<&'a HeaderName> {
         let mut names = self.names(Hash::Operation);
-        names.retain(|name| !first.filter.may_contain(&self.request.hash_header(name)));
+        names.retain(|name| {
+            !first
+                .filter
+                .may_contain(&self.request.hash_header(name, Hash::Operation))
+        });
         names
     }
 
     fn macs(&self, hash: Hash) -> Vec<[u8; 32]> {
         let names = self.names(hash).into_iter();
-        names.map(|name| self.request.hash_header(name)).collect()
+        names
+            .map(|name| self.request.hash_header(name, hash))
+            .collect()
     }
 }
 

@@ -8,7 +8,7 @@ use crate::idempotency::{
         caller::{CallerTag, RecordId},
         digest::Digest,
         fingerprint::Fingerprint,
-        other_headers::{Difference, OtherHeaders},
+        other_headers::{Difference, HeaderHash, OtherHeaders},
         request::IdentifiedRequest,
     },
     record::{
@@ -30,6 +30,8 @@ pub struct ClaimRequest {
     pub caller: CallerTag,
     /// The hashes of its other headers, or `None` if its route compares none.
     pub other_headers: Option<OtherHeaders>,
+    /// Its sender hash, or `None` if its route compares no other headers.
+    pub sender: Option<HeaderHash>,
     /// The route that the request matched.
     pub route: RouteName,
     /// When the request arrived.
@@ -85,6 +87,7 @@ impl ClaimRequest {
             fingerprint: fingerprint.keyed(request.hash_key),
             caller: selection.caller_tag(),
             other_headers: selection.other_headers(),
+            sender: selection.sender(),
             route,
             started_at,
             lease: policy.lease,
@@ -124,7 +127,15 @@ impl ClaimRequest {
 
     /// Returns how this request's other headers differ from those of the request in `record`.
     pub fn difference_from(&self, record: &Record) -> Option<Difference> {
-        self.other_headers?.difference_from(record.other_headers()?)
+        let of_other_headers = || self.other_headers?.difference_from(record.other_headers()?);
+        let of_sender = || {
+            self.sender?
+                .differs_from(record.sender()?)
+                .then_some(Difference::User)
+        };
+
+        // The sender hash comes last, so that it refuses only what would have been a retry.
+        of_other_headers().or_else(of_sender)
     }
 
     /// Returns whether the request has a `window`, as every request without a key does.
@@ -197,6 +208,11 @@ impl Claim {
             && (self.has_window() || !hashes.is_empty())
         {
             record.set_other_headers(hashes, self.predecessors());
+        }
+        if let Some(hash) = self.sender
+            && (self.has_window() || !hash.is_empty())
+        {
+            record.set_sender(hash);
         }
         record
     }

@@ -43,7 +43,8 @@ use http::{HeaderName, HeaderValue, Method, StatusCode};
 use super::{
     ClaimToken, Record, RecordSummary, RouteName, State, StateKind, UnknownReason, WallMillis,
     details::{
-        AttemptHeaders, MAX_REFERENCES, Predecessors, Reference, References, RequestDetails,
+        AttemptHeaders, AttemptSender, MAX_REFERENCES, Predecessors, Reference, References,
+        RequestDetails,
     },
     response::{HeaderList, NotStored, StoredBody, StoredResponse},
 };
@@ -69,8 +70,8 @@ pub const HEADER_LEN: usize = 123;
 /// encrypted references. [`decode_summary`] needs no more.
 pub const SUMMARY_LEN: usize = 4096;
 
-/// How many bytes may follow the references in the request details: the other headers and
-/// [`RequestDetails::later_fields`] together. [`SUMMARY_LEN`] leaves room for them.
+/// How many bytes may follow the references in the request details: the other headers, the sender
+/// hash and [`RequestDetails::later_fields`] together. [`SUMMARY_LEN`] leaves room for them.
 pub const MAX_LATER_FIELDS_LEN: usize = 256;
 
 const FINGERPRINT_OFFSET: usize = 50;
@@ -119,6 +120,9 @@ const REFERENCES_ENCRYPTED: u8 = 1;
 /// The start of the field with the other headers: its type, and the length of the rest. Most
 /// records omit the field, so this tells it from one that a later release has added.
 const OTHER_HEADERS_START: [u8; 2] = [b'H', 124];
+
+/// The same for the field with the sender hash.
+const SENDER_START: [u8; 2] = [b'S', 32];
 
 /// The status of a response that has none, because its record was resolved without a response.
 const NO_STATUS: u16 = 0;
@@ -367,6 +371,7 @@ fn put_length(out: &mut Vec<u8>, mut length: usize) {
 /// flag that says whether the references are encrypted
 /// references (length, bytes)
 /// other headers, if any (type, length, claim token, four hashes, filter, predecessors)
+/// sender hash, if any (type, length, claim token, hash)
 /// fields of later releases, up to the end
 /// ```
 fn encode_details(details: &RequestDetails) -> Vec<u8> {
@@ -397,6 +402,11 @@ fn encode_details(details: &RequestDetails) -> Vec<u8> {
     if let Some(other_headers) = &details.other_headers {
         put_other_headers(&mut out, other_headers);
     }
+    if let Some(AttemptSender { token, hash }) = &details.sender {
+        out.extend_from_slice(&SENDER_START);
+        out.extend_from_slice(&token.0);
+        put_header_hash(&mut out, hash);
+    }
 
     out.extend_from_slice(&details.later_fields);
     out
@@ -414,13 +424,17 @@ fn put_other_headers(out: &mut Vec<u8>, stored: &AttemptHeaders) {
     out.extend_from_slice(&OTHER_HEADERS_START);
     out.extend_from_slice(&stored.token.0);
     for hash in [operation, user, session, credentials] {
-        out.extend_from_slice(&hash.rules);
-        out.extend_from_slice(&hash.values);
+        put_header_hash(out, hash);
     }
     out.extend_from_slice(&filter.0);
     for id in stored.predecessors {
         out.extend_from_slice(&id.to_be_bytes());
     }
+}
+
+fn put_header_hash(out: &mut Vec<u8>, hash: &HeaderHash) {
+    out.extend_from_slice(&hash.rules);
+    out.extend_from_slice(&hash.values);
 }
 
 /// Like [`put_bytes`], where an empty value stands for `None`.
@@ -590,6 +604,19 @@ impl Reader {
             token,
             hashes,
             predecessors,
+        }))
+    }
+
+    /// Reads the sender hash, if it is the next field.
+    fn sender(&mut self) -> Result<Option<AttemptSender>, DecodeError> {
+        if !self.rest.starts_with(&SENDER_START) {
+            return Ok(None);
+        }
+        self.rest.advance(SENDER_START.len());
+
+        Ok(Some(AttemptSender {
+            token: ClaimToken(self.array()?),
+            hash: self.header_hash()?,
         }))
     }
 
@@ -885,6 +912,7 @@ fn decode_details(bytes: Bytes) -> Result<RequestDetails, DecodeError> {
         return Err(INVALID_DETAILS);
     }
     let other_headers = reader.other_headers()?;
+    let sender = reader.sender()?;
     let later_fields = reader.rest.to_vec();
 
     Ok(RequestDetails {
@@ -895,6 +923,7 @@ fn decode_details(bytes: Bytes) -> Result<RequestDetails, DecodeError> {
         stamp,
         first_started_at,
         other_headers,
+        sender,
         later_fields,
     })
 }

@@ -2,14 +2,17 @@
 //! systems.
 //!
 //! A probe depends on the stamp and the time of the first attempt, and a retry is compared with the
-//! other headers. No decision to execute or replay depends on the remaining details.
+//! other headers and the sender hash. No decision to execute or replay depends on the rest.
 
 use std::sync::Arc;
 
 use http::Method;
 
 use super::ClaimToken;
-use crate::idempotency::identity::{other_headers::OtherHeaders, stamp::Stamp};
+use crate::idempotency::identity::{
+    other_headers::{HeaderHash, OtherHeaders},
+    stamp::Stamp,
+};
 
 /// The maximum number of references in a record.
 pub const MAX_REFERENCES: usize = 8;
@@ -43,6 +46,8 @@ pub struct RequestDetails {
     pub first_started_at: Option<u64>,
     /// Read this with [`Record::other_headers`](super::Record::other_headers).
     pub other_headers: Option<AttemptHeaders>,
+    /// Read this with [`Record::sender`](super::Record::sender).
+    pub sender: Option<AttemptSender>,
     /// Fields that a newer release of oncegate has written, and that this one cannot interpret.
     /// They are copied unchanged to every record that replaces this one.
     pub later_fields: Vec<u8>,
@@ -63,6 +68,15 @@ pub struct AttemptHeaders {
 
 /// See [`AttemptHeaders::predecessors`].
 pub type Predecessors = [u32; 7];
+
+/// The sender hash of one attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct AttemptSender {
+    /// See [`AttemptHeaders::token`].
+    pub token: ClaimToken,
+    /// The hash.
+    pub hash: HeaderHash,
+}
 
 /// The references of one record.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -89,8 +103,8 @@ impl RequestDetails {
     /// Returns the details that a completed record keeps, or `None` if it keeps nothing.
     ///
     /// Almost all records in a store are completed, so their size matters most. They keep only
-    /// `other_headers`, `later_fields` and what the route has opted into: its references and the
-    /// stamp.
+    /// `other_headers`, `sender`, `later_fields` and what the route has opted into: its references
+    /// and the stamp.
     pub(crate) fn after_completion(&self) -> Option<Arc<Self>> {
         let references = if let References::Plain(list) = &self.references {
             let kept = list
@@ -105,6 +119,7 @@ impl RequestDetails {
             references,
             stamp: self.stamp,
             other_headers: self.other_headers,
+            sender: self.sender,
             later_fields: self.later_fields.clone(),
             ..Self::default()
         };
@@ -140,6 +155,7 @@ impl RequestDetails {
             stamp,
             first_started_at: Some(first_started_at),
             other_headers: None,
+            sender: None,
             later_fields: earlier.later_fields.clone(),
         }
     }

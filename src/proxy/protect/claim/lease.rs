@@ -225,6 +225,7 @@ mod tests {
             fingerprint: Fingerprint([3; 32]),
             caller: CallerTag([4; 32]),
             other_headers: None,
+            sender: None,
             route: RouteName::from("r"),
             started_at: WallMillis(0),
             details: None,

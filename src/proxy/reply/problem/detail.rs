@@ -319,8 +319,9 @@ pub(super) fn caller_changed(policy: &Policy, headers: &HeaderMap, key: ClientKe
         )
     };
 
-    let cause =
-        format!("{subject} a different {credential}, user or session, or with {other_headers}");
+    let cause = format!(
+        "{subject} a different {credential}, user, session or original path, as a dry run, or with {other_headers}"
+    );
     let remedy = "Check the result through the API, or retry as the original caller";
     not_executed(&cause, remedy, key)
 }

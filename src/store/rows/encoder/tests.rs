@@ -318,6 +318,7 @@ fn with_longest_details(state: State) -> Record {
         }),
         first_started_at: Some(3),
         other_headers: None,
+        sender: None,
         later_fields: vec![9; codec::MAX_LATER_FIELDS_LEN],
     };
 

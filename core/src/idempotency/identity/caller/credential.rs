@@ -69,6 +69,15 @@ impl<'a> Credential<'a> {
     }
 }
 
+/// Returns whether a header's value has a form that changes when it is renewed.
+pub(crate) fn is_jwt_or_signature(value: &[u8]) -> bool {
+    let credential = Credential::from_text(Cow::Borrowed(trim_ows(value)));
+    matches!(
+        credential,
+        Some(Credential::UnverifiedJwt { .. } | Credential::Signed { .. })
+    )
+}
+
 pub(super) struct ScopeValue<'a> {
     pub(super) source: &'a ScopeSource,
     pub(super) credential: Credential<'a>,

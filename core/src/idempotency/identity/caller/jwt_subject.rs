@@ -1,5 +1,8 @@
 //! Finds the user in the payload of an unverified JWT that has no usable `sub`.
 
+use std::sync::LazyLock;
+
+use regex::Regex;
 use serde_json::Value;
 
 /// Names of claims that identify a user, in order of preference and spelled as in
@@ -81,6 +84,23 @@ pub(super) fn substitute_subject(payload: &Value) -> String {
     }
 }
 
+/// Returns whether the name of a claim or header has a word of [`TENANT_NAMES`], as `tenant_id`,
+/// `currentOrg` and `x-scope-orgid` do. `forgerock` and `https://example.org/user` have none.
+pub(super) fn names_tenant(name: &str) -> bool {
+    static WORD: LazyLock<Regex> = LazyLock::new(|| {
+        Regex::new("[A-Z]?[a-z]+|[A-Z]+").expect("invariant: the pattern is valid")
+    });
+
+    let local_name = name.rsplit('/').next().unwrap_or_default();
+    WORD.find_iter(local_name).any(|word| {
+        let word = word.as_str().to_ascii_lowercase();
+        let mut endings = TENANT_NAMES
+            .iter()
+            .filter_map(|stem| word.strip_prefix(stem));
+        endings.any(|ending| QUALIFIERS.contains(&ending))
+    })
+}
+
 fn flatten(path: &str, value: &Value, claims: &mut Vec<FlatClaim>) {
     if claims.len() >= MAX_CLAIMS || path.len() > MAX_NAME_BYTES {
         return;
@@ -140,6 +160,30 @@ fn preferred_value<'a>(claims: &'a [FlatClaim], stems: &[&str]) -> Option<&'a st
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn tenant_is_recognized_by_a_whole_word() {
+        for name in [
+            "org",
+            "tenant_id",
+            "tenantId",
+            "currentOrgID",
+            "x-scope-orgid",
+            "COMPANY_CODE",
+            "https://a.test/workspace",
+        ] {
+            assert!(names_tenant(name), "{name}");
+        }
+        for name in [
+            "",
+            "sub",
+            "x-forgerock-user",
+            "organizer",
+            "https://example.org/user",
+        ] {
+            assert!(!names_tenant(name), "{name}");
+        }
+    }
 
     #[test]
     fn claim_with_a_very_long_name_is_skipped() {

@@ -1,6 +1,9 @@
 //! What each source of `scope` proves about the sender of a request.
 
-use super::credential::{Credential, ScopeValue};
+use super::{
+    credential::{Credential, ScopeValue},
+    jwt_subject::names_tenant,
+};
 use crate::idempotency::policy::ScopeSource;
 
 /// A row of the table in [`ScopeSource::proof`].
@@ -49,7 +52,8 @@ impl ScopeSource {
     }
 }
 
-/// Who may have the same caller ID and tag.
+/// Who may have the same caller ID and tag. Stored hashes depend on this, so a guest beside a tenant
+/// still counts as one user here, and [`ScopeValue::names_guest`] finds them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Sharing {
     /// The credential belongs to one user.
@@ -78,22 +82,37 @@ impl Sharing {
     }
 
     fn of_one(value: &ScopeValue<'_>) -> Self {
-        let is_guest = match &value.credential {
-            // A JWT that names no user is an API key, as Supabase's `anon` key is.
-            Credential::UnverifiedJwt { claims, .. } if !claims.subject.is_empty() => {
-                return Self::OneUser;
-            }
+        // A JWT that names no user is an API key, as Supabase's `anon` key is.
+        if let Credential::UnverifiedJwt { claims, .. } = &value.credential
+            && !claims.subject.is_empty()
+        {
+            return Self::OneUser;
+        }
+
+        match value.source.proof().sharing {
+            Self::Guests if !value.has_guest_id() => Self::OneUser,
+            sharing @ (Self::OneUser | Self::Credential | Self::Guests) => sharing,
+        }
+    }
+}
+
+impl ScopeValue<'_> {
+    /// Returns whether this entry shows that the caller is a guest, whatever the others have. A
+    /// tenant's does not, because default tenants often have an ID such as `000000`.
+    pub(super) fn names_guest(&self) -> bool {
+        self.source.proof().sharing == Sharing::Guests
+            && self.has_guest_id()
+            && !names_tenant(self.source.name())
+    }
+
+    fn has_guest_id(&self) -> bool {
+        match &self.credential {
             Credential::Upstream(user) => user.is_guest,
             Credential::VerifiedClaim { value, .. } => is_guest_id(value.text().as_bytes()),
             Credential::UnverifiedJwt { text, .. }
             | Credential::Opaque(text)
             | Credential::Signed { text, .. } => is_guest_id(text),
             Credential::Certificate { .. } => false,
-        };
-
-        match value.source.proof().sharing {
-            Self::Guests if !is_guest => Self::OneUser,
-            sharing @ (Self::OneUser | Self::Credential | Self::Guests) => sharing,
         }
     }
 }

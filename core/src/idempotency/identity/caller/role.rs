@@ -122,26 +122,38 @@ pub(super) fn is_replaceable(rules: &ScopeRules, name: &HeaderName) -> bool {
     }
 }
 
-/// Returns whether an entry of `scope` replaces the credential header `name`, in the request that
-/// has `headers`, or else in at least some requests.
+/// Returns whether a lookup or a verified JWT replaces the credential header `name`.
+pub(crate) fn is_replaced_by_verified_id(
+    rules: &ScopeRules,
+    headers: &HeaderMap,
+    name: &HeaderName,
+) -> bool {
+    let mut sources = rules.sources.iter();
+    sources.any(|source| source.proof().is_verified && replaces(source, Some(headers), name))
+}
+
 fn is_replaced(rules: &ScopeRules, headers: Option<&HeaderMap>, name: &HeaderName) -> bool {
+    let mut sources = rules.sources.iter();
+    sources.any(|source| replaces(source, headers, name))
+}
+
+/// Returns whether `source` replaces the credential header `name`, in the request that has
+/// `headers`, or else in at least some requests.
+fn replaces(source: &ScopeSource, headers: Option<&HeaderMap>, name: &HeaderName) -> bool {
     let is_only_credential = |headers: &HeaderMap| {
         let mut others = headers.keys().filter(|other| *other != name);
         !others.any(|other| other == header::COOKIE || is_credential_header(other))
     };
 
-    rules
-        .sources
-        .iter()
-        .any(|source| match source.proof().replaces {
-            Replaces::Nothing => false,
-            Replaces::Authorization => name == header::AUTHORIZATION,
-            Replaces::AuthorizationOrOnlyCredential => {
-                name == header::AUTHORIZATION || headers.is_none_or(is_only_credential)
-            }
-            Replaces::All => headers.is_none_or(|headers| {
-                let caller_id = headers.get(source.name());
-                caller_id.is_some_and(|value| !value.as_bytes().trim_ascii().is_empty())
-            }),
-        })
+    match source.proof().replaces {
+        Replaces::Nothing => false,
+        Replaces::Authorization => name == header::AUTHORIZATION,
+        Replaces::AuthorizationOrOnlyCredential => {
+            name == header::AUTHORIZATION || headers.is_none_or(is_only_credential)
+        }
+        Replaces::All => headers.is_none_or(|headers| {
+            let caller_id = headers.get(source.name());
+            caller_id.is_some_and(|value| !value.as_bytes().trim_ascii().is_empty())
+        }),
+    }
 }

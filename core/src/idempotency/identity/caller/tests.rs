@@ -1,7 +1,7 @@
 //! Tests for caller identification and record IDs.
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
-use http::{HeaderMap, HeaderName, HeaderValue, Method};
+use http::{HeaderMap, HeaderName, HeaderValue};
 use proptest::prelude::*;
 
 use super::{
@@ -13,10 +13,7 @@ use super::{
 };
 use crate::idempotency::{
     HashKey, IdempotencyKey, IdentifiedRequest, Policy,
-    policy::{
-        Anonymous, AuthorizeRequest, ForwardAuth, KeyRules, KeySource, ScopeRules, ScopeSource,
-        Uniqueness,
-    },
+    policy::{Anonymous, KeyRules, KeySource, ScopeRules, ScopeSource, Uniqueness},
     samples,
 };
 
@@ -47,20 +44,8 @@ fn share_anonymous(rules: ScopeRules) -> ScopeRules {
 }
 
 fn forward_auth() -> ScopeRules {
-    let auth = ForwardAuth {
-        request: AuthorizeRequest {
-            method: Method::GET,
-            target: "/me".parse().unwrap(),
-            written: None,
-        },
-        identity: "json:/id".parse().unwrap(),
-        headers: ["x-shop-id", "x-region"]
-            .map(HeaderName::from_static)
-            .to_vec(),
-        cache_ttl: std::time::Duration::ZERO,
-    };
     ScopeRules {
-        forward_auth: Some(auth),
+        forward_auth: samples::forward_auth(&["x-shop-id", "x-region"]),
         ..rules([ScopeSource::ForwardAuth])
     }
 }
@@ -351,7 +336,8 @@ fn debug_output_shows_no_digest() {
     assert_eq!(
         shown,
         "Caller { identity: CallerId(…), tag: CallerTag(…), by_unverified_jwt: false, is_verified: \
-         false, has_trusted_header: false, sharing: Credential, uniqueness: Caller }"
+         false, has_trusted_header: false, sharing: Credential, is_guest: false, uniqueness: \
+         Caller }"
     );
 }
 

@@ -1,11 +1,15 @@
+mod sender;
+
 use super::*;
 use crate::idempotency::{
     StoreKey,
     identity::{
         caller::{BodyCredentials, UpstreamIdentity, VerifiedIdentity},
+        coverage::Exemption,
         other_headers::Difference,
     },
-    policy::{Preset, ScopeSource},
+    message::BodyField,
+    policy::{BodyHeader, Preset, ScopeSource},
     samples,
 };
 
@@ -131,6 +135,96 @@ fn without_a_key_every_header_counts_unless_it_is_ignored() {
         "x-auth-token",
     ] {
         assert_eq!(sender.changes(name), None, "{name}");
+    }
+}
+
+#[test]
+fn some_headers_are_ignored_only_with_some_values() {
+    let sender = Sender::without_key();
+
+    for (lines, expected) in [
+        (&[("if-none-match", r#"W/"1", "a,*,b""#)][..], None),
+        (&[("if-none-match", "*")], OPERATION),
+        (&[("range", "bytes=9-9"), ("if-range", r#""1""#)], None),
+        (&[("range", "items=0-9")], OPERATION),
+        (&[("priority", "u=1")], None),
+        (&[("priority", "x, i")], None),
+        (&[("priority", "urgent")], OPERATION),
+        (&[("cdn-serverid", "1")], None),
+        (&[("cdn-host", "a")], OPERATION),
+        (&[("paypal-request-id", "1")], OPERATION),
+        (&[("repeatability-request-id", "1")], OPERATION),
+        (&[("cf-validate-only", "False")], None),
+        (&[("cf-validate-only", "1")], OPERATION),
+    ] {
+        assert_eq!(sender.compare(&[], lines), expected, "{lines:?}");
+    }
+}
+
+#[test]
+fn each_header_has_hashes_or_a_reason() {
+    use Exemption::{Excluded, HasKey, HopByHop, Ignored, NotNeededForCaller, Webhook};
+
+    let coverage = |sender: &Sender, name: &str| {
+        let lines = [(name, "sid=1"), ("connection", "x-dry-run")];
+        sender.select(&lines, |all| all.request.coverage(&name.parse().unwrap()))
+    };
+    let keyed = Sender::with_key(UUID).exempting("x-hop");
+    let mut keyless = Sender::without_key();
+    keyless.policy.scope.caller_headers.compares_cookies = true;
+    let mut webhook = Sender::with_key(UUID);
+    webhook.policy.outcome = Preset::Webhook.into();
+    let mut by_cookie = Sender::with_key(UUID);
+    by_cookie
+        .policy
+        .scope
+        .sources
+        .push(ScopeSource::Cookie("sid".to_owned()));
+
+    for (sender, name, expected) in [
+        (&keyed, "authorization", Ok(vec![Hash::RecordId])),
+        (&keyed, "idempotency-key", Ok(vec![Hash::RecordId])),
+        (&keyed, "x-tenant", Ok(vec![Hash::CallerTag])),
+        (&keyed, "host", Ok(vec![Hash::Fingerprint])),
+        (&keyed, "soapaction", Ok(vec![Hash::Fingerprint])),
+        (&keyed, "x-hop", Err(Excluded)),
+        (&keyed, "x-dry-run", Err(HopByHop)),
+        (&keyed, "forwarded", Err(NotNeededForCaller)),
+        (&keyed, "cookie", Err(HasKey)),
+        (&by_cookie, "cookie", Ok(vec![Hash::RecordId])),
+        (&by_cookie, "accept", Err(HasKey)),
+        (
+            &keyless,
+            "cookie",
+            Ok(vec![Hash::CookiesInTag, Hash::Session]),
+        ),
+        (&keyless, "accept", Err(Ignored)),
+        (&webhook, "x-tenant", Ok(vec![Hash::CallerTag])),
+        (&webhook, "x-member-id", Err(Webhook)),
+    ] {
+        assert_eq!(coverage(sender, name), expected, "{name}");
+    }
+}
+
+#[test]
+fn common_header_is_selected_if_a_setting_lists_it() {
+    let accept = || vec![header::ACCEPT];
+    let [mut included, mut fingerprinted, mut from_body] = [UUID; 3].map(Sender::with_key);
+    included.policy.scope.caller_headers.include = accept();
+    fingerprinted.policy.fingerprint.headers = accept();
+    from_body.policy.scope.caller_headers.from_body = vec![BodyHeader {
+        name: header::ACCEPT,
+        field: BodyField::new("json:/accept".parse().unwrap()).unwrap(),
+    }];
+
+    for (sender, hash) in [
+        (included, Hash::CallerTag),
+        (fingerprinted, Hash::Fingerprint),
+        (from_body, Hash::CallerTag),
+    ] {
+        sender.select(&[("accept", "a")], |all| {
+            assert_eq!(all.names(hash), ["accept"])
+        });
     }
 }
 

@@ -223,6 +223,7 @@ fn format_of_request_details_is_stable() {
         }),
         first_started_at: Some(0x0102),
         other_headers: None,
+        sender: None,
         later_fields: b"\x05later".to_vec(),
     };
 
@@ -291,6 +292,34 @@ fn format_of_other_headers_is_stable() {
     let encoded = encode_claimed_with(details.clone());
     assert!(encoded.ends_with(&[&field, &details.later_fields[..]].concat()));
     assert_eq!(decoded(encoded).unwrap().details, Some(Arc::new(details)));
+}
+
+#[test]
+fn format_of_the_sender_hash_is_stable() {
+    let other_headers = AttemptHeaders {
+        token: ClaimToken([1; 16]),
+        hashes: OtherHeaders::default(),
+        predecessors: [0; 7],
+    };
+
+    for other_headers in [None, Some(other_headers)] {
+        let details = RequestDetails {
+            other_headers,
+            sender: Some(AttemptSender {
+                token: ClaimToken(*b"the claim token."),
+                hash: HeaderHash {
+                    rules: *b"rule",
+                    values: *b"sender......",
+                },
+            }),
+            later_fields: b"\x05later".to_vec(),
+            ..RequestDetails::default()
+        };
+
+        let encoded = encode_claimed_with(details.clone());
+        assert!(encoded.ends_with(b"S\x20the claim token.rulesender......\x05later"));
+        assert_eq!(decoded(encoded).unwrap().details, Some(Arc::new(details)));
+    }
 }
 
 #[test]
@@ -619,6 +648,7 @@ prop_compose! {
         stamp in option::of(any_stamp()),
         first_started_at in any::<Option<u64>>(),
         other_headers in option::of(any::<u8>()),
+        sender in option::of(any::<u8>()),
         later_fields in vec(0..b'H', 0..8),
     ) -> RequestDetails {
         RequestDetails {
@@ -632,6 +662,10 @@ prop_compose! {
                 token: ClaimToken([byte; 16]),
                 hashes: samples::other_headers(byte),
                 predecessors: [byte.into(); 7],
+            }),
+            sender: sender.map(|byte| AttemptSender {
+                token: ClaimToken([byte; 16]),
+                hash: samples::other_headers(byte).operation,
             }),
             later_fields,
         }

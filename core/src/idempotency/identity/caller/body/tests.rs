@@ -204,6 +204,20 @@ fn header_is_compared_unless_a_verified_identity_replaces_it() {
 }
 
 #[test]
+fn full_header_map_is_named_as_the_cause() {
+    let mut sent = HeaderMap::new();
+    for number in 0.. {
+        let name = HeaderName::try_from(format!("x-{number}")).unwrap();
+        if sent.try_insert(name, number.into()).is_err() {
+            break;
+        }
+    }
+
+    let result = read(&rules(&[], &["token"]), &sent, r#"{"token":"a"}"#);
+    assert_eq!(result.err(), Some(TooManyHeaders));
+}
+
+#[test]
 fn fingerprint_omits_only_what_a_retry_may_renew() {
     let names = &["other", "tenant", "token"];
     let trusted = ScopeSource::TrustedHeader(HeaderName::from_static("x-user"));
