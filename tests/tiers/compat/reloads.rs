@@ -66,6 +66,21 @@ fn reload_back_and_forward_order_once_after_each_kind_of_validator() {
     }
 }
 
+/// With a strong validator, Chromium asks for the rest of the page with `Range` and `If-Range`.
+#[test]
+fn reload_of_a_page_that_was_cut_off_orders_once() {
+    let shop = Checkout::start();
+    let proxy = Proxy::with_printed_file(&shop.url(), &forms_guide::enforcing_file());
+
+    for kind in VALIDATORS {
+        let basket = format!("http://{}/basket/{kind}", proxy.address().tcp());
+        let visit = json!({ "url": basket, "isCutOff": true });
+        assert_eq!(shop.browser.pay(&visit), "Order 1");
+    }
+
+    assert_eq!(shop.orders(), [1; 4]);
+}
+
 #[test]
 fn each_reload_and_click_orders_without_oncegate() {
     let shop = Checkout::start();
