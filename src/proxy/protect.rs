@@ -75,15 +75,17 @@ pub(super) async fn protect(
         let parsing = parse_early(context, route, key, upload, &mut parsed, access);
         Box::pin(parsing).await
     } else {
-        Ok(BodyCredentials::NONE)
+        Ok(None)
     };
 
-    let credentials = credentials.cloned();
     let (error, headers) = match &credentials {
-        Ok(body) => match run(context, route, key, body, upload, parsed, access).await {
-            Ok(reply) => return reply,
-            Err(error) => (error, body.headers(sent)),
-        },
+        Ok(body) => {
+            let body = body.as_deref().unwrap_or(BodyCredentials::NONE);
+            match run(context, route, key, body, upload, parsed, access).await {
+                Ok(reply) => return reply,
+                Err(error) => (error, body.headers(sent)),
+            }
+        }
         Err(rejection) => (rejection.clone().into(), sent),
     };
     let key = ClientKey::new(!key.is_request_hash());
@@ -160,14 +162,14 @@ async fn run(
 }
 
 /// Returns the credentials in the body, which it reads first unless it is already `parsed`.
-async fn parse_early<'p>(
+async fn parse_early(
     context: &RequestContext,
     route: &Arc<Route>,
     key: &IdempotencyKey,
     upload: &mut impl Upload,
-    parsed: &'p mut Option<Box<ParsedBody>>,
+    parsed: &mut Option<Box<ParsedBody>>,
     access: &mut AccessLog,
-) -> Result<&'p BodyCredentials, Rejection> {
+) -> Result<Option<Box<BodyCredentials>>, Rejection> {
     let body = match parsed {
         Some(body) => body,
         None => {
@@ -177,8 +179,8 @@ async fn parse_early<'p>(
         }
     };
 
-    let credentials = body.credentials.as_ref();
-    credentials.map_err(|&error| context.cancel.on_unidentified(error.into()))
+    let credentials = body.credentials.clone();
+    credentials.map_err(|error| context.cancel.on_unidentified(error.into()))
 }
 
 /// Waits until the `forward-auth` request can be sent.

@@ -271,6 +271,14 @@ impl ScopeRules {
             .any(|source| matches!(source, ScopeSource::Jwt(_)))
     }
 
+    /// Returns whether `scope` has `name` as a `header:` or a `trusted-header:`.
+    pub(crate) fn lists_header(&self, name: &HeaderName) -> bool {
+        use ScopeSource::{Header, TrustedHeader};
+
+        let mut sources = self.sources.iter();
+        sources.any(|source| matches!(source, Header(own) | TrustedHeader(own) if own == name))
+    }
+
     /// Returns `forward_auth.headers`.
     pub(crate) fn lookup_headers(&self) -> &[HeaderName] {
         self.forward_auth.as_ref().map_or(&[], |auth| &auth.headers)

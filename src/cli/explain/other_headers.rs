@@ -66,7 +66,7 @@ pub(super) fn lines(request: IdentifiedRequest<'_>, claim: &ClaimRequest) -> Vec
             "{status} caller-changed if a retry differs in {names} (see caller_headers.exclude)"
         ));
     }
-    if !selection.names(Hash::TestMode).is_empty() {
+    if selection.has(Hash::TestMode) {
         let status = policy.conflict_status.as_u16();
         lines.push(format!(
             "{status} caller-changed if a retry has no credential for testing"

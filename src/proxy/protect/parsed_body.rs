@@ -25,7 +25,8 @@ use crate::{
 /// A complete request body, and the values that depend on it.
 pub(crate) struct ParsedBody {
     pub(super) bytes: Bytes,
-    pub(super) credentials: Result<BodyCredentials, BodyCredentialError>,
+    /// `None` if the route reads none. The box keeps the futures of other requests small.
+    pub(super) credentials: Result<Option<Box<BodyCredentials>>, BodyCredentialError>,
     pub(super) fingerprint: Fingerprint,
     /// A second fingerprint that covers the body, if the route's does not.
     pub(super) fingerprint_with_body: Option<Fingerprint>,
@@ -87,6 +88,9 @@ impl ParsedBody {
             Fingerprint::from_fields(&rules, head, fields)
         });
 
+        let read_credentials = || BodyCredentials::read(&policy.scope, key, fields).map(Box::new);
+        let credentials = policy.scope.reads_body().then(read_credentials);
+
         let insertion = policy
             .stamp
             .as_ref()
@@ -97,7 +101,7 @@ impl ParsedBody {
 
         Self {
             bytes,
-            credentials: BodyCredentials::read(&policy.scope, key, fields),
+            credentials: credentials.transpose(),
             fingerprint: Fingerprint::from_fields(rules, head, fields),
             fingerprint_with_body,
             references: reference::collect(&policy.reference, head, fields, key),

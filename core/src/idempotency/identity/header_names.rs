@@ -5,6 +5,7 @@ use std::{cell::OnceCell, slice, sync::LazyLock};
 
 use http::{HeaderMap, HeaderName};
 use regex::bytes::Regex;
+use strum::EnumCount as _;
 
 use self::Condition::{Always, Beside, With, Without};
 use super::{digest::Digest, other_headers::DOMAIN};
@@ -13,7 +14,7 @@ use crate::idempotency::message::request::{is_same_name, split_unquoted, without
 /// A header has a [`Kind`] if its name has one of a row's texts in that row's [`Place`], and the
 /// row's [`Condition`] holds. It can have several kinds.
 #[rustfmt::skip]
-const TABLE: &[(Kind, Place, &[&str], Condition)] = &[
+const TABLE: &[Row] = &[
     // These rows are frozen, because record IDs, caller tags and fingerprints depend on them.
     (Kind::Host,           Place::Whole,       HOST_HEADERS,          Always),
     (Kind::Tenant,         Place::Ending,      TENANT_ENDINGS,        Always),
@@ -53,8 +54,10 @@ const TABLE: &[(Kind, Place, &[&str], Condition)] = &[
     (Kind::Signature,      Place::Ending,      &["sig", "sign"],      Always),
 ];
 
+type Row = (Kind, Place, &'static [&'static str], Condition);
+
 /// What a name suggests about its header.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumCount, strum::IntoStaticStr)]
 pub enum Kind {
     /// It has the host name that the client used, which may select a tenant.
     Host,
@@ -322,7 +325,16 @@ impl<'a> Name<'a> {
 
     /// Returns whether a row of `kind` matches the name.
     pub fn is(&self, kind: Kind) -> bool {
-        let mut rows = TABLE.iter().filter(|(of_row, ..)| *of_row == kind);
+        // Every request asks about several kinds, so a search of the whole table would add up.
+        static BY_KIND: LazyLock<[Vec<Row>; Kind::COUNT]> = LazyLock::new(|| {
+            let mut by_kind = [const { Vec::new() }; Kind::COUNT];
+            for row @ (kind, ..) in TABLE {
+                by_kind[*kind as usize].push(*row);
+            }
+            by_kind
+        });
+
+        let mut rows = BY_KIND[kind as usize].iter();
         rows.any(|&(_, place, texts, condition)| self.has(place, texts) && self.meets(condition))
     }
 

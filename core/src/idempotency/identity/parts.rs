@@ -89,7 +89,7 @@ impl ComparedParts<'_> {
             let label = if is_cookie { "session" } else { name.as_str() };
             checksums.push(self.checksum(key, label, Some(&self.request.hash_header(name, hash))));
         }
-        if !selection.names(Hash::TestMode).is_empty() {
+        if selection.has(Hash::TestMode) {
             checksums.push(self.checksum(key, "test-credential", None));
         }
         checksums.join(" ")

@@ -76,7 +76,7 @@ impl<'a> IdentifiedRequest<'a> {
     }
 
     /// Selects the headers of each hash. The record ID and the fingerprint read their own headers,
-    /// so the most common of those, such as `Host`, may be missing.
+    /// so some of those, such as `Host` and the headers in `scope`, may be missing.
     pub fn select(self) -> Selection<'a> {
         // This runs for every request, and most headers have a name that needs no closer look.
         let scope = &self.policy.scope;
@@ -85,13 +85,14 @@ impl<'a> IdentifiedRequest<'a> {
             && self.policy.fingerprint.headers.is_empty()
             && scope.caller_headers.include.is_empty()
             && scope.caller_headers.from_body.is_empty();
-        let candidates = self
-            .headers
-            .keys()
-            .filter(|name| !(is_plain && is_common(name.as_str())));
+        let is_obvious = |name: &HeaderName| is_common(name.as_str()) || scope.lists_header(name);
 
         let mut entries = Vec::new();
-        for name in candidates {
+        for name in self.headers.keys() {
+            if is_plain && is_obvious(name) {
+                continue;
+            }
+
             let hashes = self.coverage(name).unwrap_or_default();
             entries.extend(hashes.into_iter().map(|hash| (name, hash)));
         }
@@ -128,6 +129,11 @@ impl<'a> Selection<'a> {
         entries.map(|&(name, _)| name).collect()
     }
 
+    /// Returns whether any header enters `hash`.
+    pub fn has(&self, hash: Hash) -> bool {
+        self.entries.iter().any(|(_, own)| *own == hash)
+    }
+
     /// Returns the caller tag, as it is stored.
     pub(crate) fn caller_tag(&self) -> CallerTag {
         let IdentifiedRequest {
@@ -139,9 +145,8 @@ impl<'a> Selection<'a> {
         } = self.request;
         let mut tag = caller.tag;
 
-        let compared = self.names(Hash::CallerTag);
-        if !compared.is_empty() {
-            tag = tag.with_headers(&policy.scope, &compared, headers);
+        if self.has(Hash::CallerTag) {
+            tag = tag.with_headers(&policy.scope, &self.names(Hash::CallerTag), headers);
         }
         if self.request.compares_all_cookies() {
             tag = tag.with_cookies(headers);
@@ -200,7 +205,7 @@ impl<'a> Selection<'a> {
 
         // A renewed credential may come in another header, so its name is not covered.
         let mut macs = self.macs(Hash::Sender);
-        if !self.names(Hash::TestMode).is_empty() {
+        if self.has(Hash::TestMode) {
             macs.push(hash_key.apply(DOMAIN, Digest::new(TEST_MODE_DOMAIN).finish()));
         }
 
@@ -240,10 +245,13 @@ impl<'a> Selection<'a> {
     }
 
     fn macs(&self, hash: Hash) -> Vec<[u8; 32]> {
-        let names = self.names(hash).into_iter();
-        names
-            .map(|name| self.request.hash_header(name, hash))
-            .collect()
+        let mut macs = Vec::new();
+        for &(name, own) in &self.entries {
+            if own == hash {
+                macs.push(self.request.hash_header(name, hash));
+            }
+        }
+        macs
     }
 }
 

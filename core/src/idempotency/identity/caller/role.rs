@@ -41,11 +41,7 @@ impl Role {
     }
 
     fn without_include(rules: &ScopeRules, name: &HeaderName) -> Option<Self> {
-        use ScopeSource::{Header, TrustedHeader};
-
-        let is_listed =
-            |source: &_| matches!(source, Header(own) | TrustedHeader(own) if own == name);
-        if rules.sources.iter().any(is_listed) {
+        if rules.lists_header(name) {
             return Some(Self::InScope);
         }
 
