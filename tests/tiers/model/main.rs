@@ -102,6 +102,7 @@ impl Protocol {
                     other_headers: is_keyless.then(|| {
                         samples::other_headers(u8::from(kind == RequestKind::OtherHeaders))
                     }),
+                    sender: None,
                     id: RecordId([7; 32]),
                     route: RouteName::from("create-payment"),
                     started_at: WallMillis::default(),
