@@ -15,7 +15,7 @@
 # The stage or image that provides /out.
 ARG PROGRAM=build
 
-FROM rust:1.95-bookworm AS build
+FROM rust:1.100-bookworm AS build
 WORKDIR /build
 # Limits parallel compilation on a shared machine: --build-arg CARGO_BUILD_JOBS=1
 ARG CARGO_BUILD_JOBS

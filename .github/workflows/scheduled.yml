@@ -27,7 +27,7 @@ jobs:
     timeout-minutes: 120
     # The apps tier uses Debian 12's Redmine, Rails and Laravel packages. See ci.yml for the options, and for Git.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init --cgroupns=host
       volumes:
         - /tmp
@@ -116,5 +116,5 @@ jobs:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
       - uses: EmbarkStudios/cargo-deny-action@91bf2b620e09e18d6eb78b92e7861937469acedb # v2.0.17
         with:
-          rust-version: "1.95"
+          rust-version: "1.100"
           command: check advisories
