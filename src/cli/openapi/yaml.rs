@@ -93,7 +93,13 @@ impl Builder {
             reason = "the remaining events create no values"
         )]
         match event {
-            Event::Scalar(text, style, anchor, tag) => {
+            Event::Scalar {
+                value: text,
+                style,
+                anchor_id,
+                tag,
+                ..
+            } => {
                 if let Some(tag) = &tag
                     && tag.core_suffix() != Some("str")
                 {
@@ -103,33 +109,34 @@ impl Builder {
                     return Err("a string must not start with U+FFFF".to_owned());
                 }
 
-                let is_bare = style == ScalarStyle::Plain && tag.is_none();
+                let is_bare = matches!(style, ScalarStyle::Plain { .. }) && tag.is_none();
                 let string = if is_bare {
                     mark_if_ambiguous(&text)
                 } else {
                     text.to_string()
                 };
-                self.add_value(anchor, Value::String(string));
+                self.add_value(anchor_id, Value::String(string));
             }
-            Event::SequenceStart(_, anchor, tag) | Event::MappingStart(_, anchor, tag) => {
+            Event::SequenceStart { anchor_id, tag, .. }
+            | Event::MappingStart { anchor_id, tag, .. } => {
                 if tag.is_some() {
                     return Err(UNSUPPORTED_TAG.to_owned());
                 }
                 self.open.push(OpenCollection {
-                    anchor,
+                    anchor: anchor_id,
                     children: Vec::new(),
                 });
             }
-            Event::SequenceEnd => {
+            Event::SequenceEnd { .. } => {
                 let sequence = self.open.pop().unwrap_or_default();
                 self.add_value(sequence.anchor, Value::Array(sequence.children));
             }
-            Event::MappingEnd => {
+            Event::MappingEnd { .. } => {
                 let mapping = self.open.pop().unwrap_or_default();
                 self.add_value(mapping.anchor, to_map(mapping.children)?);
             }
-            Event::Alias(anchor) => {
-                let value = self.expand_alias(anchor)?;
+            Event::Alias { anchor_id, .. } => {
+                let value = self.expand_alias(anchor_id)?;
                 self.add_value(NO_ANCHOR, value);
             }
             _ => {}

@@ -284,7 +284,7 @@ impl InFlightTable {
     pub(super) fn count_waiter(&self, max_total: usize) -> Option<CountedWaiter<'_>> {
         let increment = |count| (count < max_total).then_some(count + 1);
         self.waiting
-            .fetch_update(Relaxed, Relaxed, increment)
+            .try_update(Relaxed, Relaxed, increment)
             .ok()?;
         Some(CountedWaiter(&self.waiting))
     }

@@ -171,7 +171,7 @@ impl Drop for Reservation {
 /// Adds `amount` to `counter` unless the sum would exceed `max`. Returns whether it did.
 fn try_add(counter: &AtomicU64, amount: u64, max: u64) -> bool {
     counter
-        .fetch_update(Relaxed, Relaxed, |current| {
+        .try_update(Relaxed, Relaxed, |current| {
             current.checked_add(amount).filter(|sum| *sum <= max)
         })
         .is_ok()

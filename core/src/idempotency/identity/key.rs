@@ -3,10 +3,11 @@
 //! A key is one value from the client, several *combined* values, or the request's fingerprint
 //! (`request-hash`).
 
-use std::fmt;
-
 use http::{HeaderMap, HeaderName};
-use sfv::{BareItemFromInput, KeyRef, Parser, visitor::ParameterVisitor};
+use sfv::{
+    BareItemFromInput, KeyRef, Parser,
+    visitor::{BareItemVisitor, Ignored, ParameterVisitor},
+};
 use uuid::{Uuid, Variant, fmt::Hyphenated};
 
 use crate::idempotency::{
@@ -240,30 +241,27 @@ fn parse_bare(value: &[u8]) -> Result<String, KeyError> {
 /// Parses a structured field string (RFC 9651 §4.2.5). Parameters are rejected rather than ignored,
 /// because a client may intend `"a";v=1` and `"a";v=2` to be different keys.
 fn parse_quoted(value: &[u8]) -> Result<String, KeyError> {
-    // Every failure becomes `Malformed`, so `fmt::Error` serves only as an error type without
-    // content.
-    let visit_item = |item: BareItemFromInput<'_>| match item.as_string() {
-        Some(text) => Ok(NoParameters(text.as_str().to_owned())),
-        None => Err(fmt::Error),
+    let visit_item = |item: BareItemFromInput<'_>| {
+        NoParameters(item.as_string().map(|text| text.as_str().to_owned()))
     };
 
-    Parser::new(value)
-        .parse_item_with_visitor(visit_item)
-        .map_err(|_| KeyError::Malformed)
+    let parsed = Parser::new(value).parse_item_with_visitor(visit_item);
+    parsed.ok().flatten().ok_or(KeyError::Malformed)
 }
 
-struct NoParameters(String);
+/// Holds an item's string, unless the item has another type or a parameter.
+struct NoParameters(Option<String>);
 
 impl<'de> ParameterVisitor<'de> for NoParameters {
-    type Out = String;
-    type Error = fmt::Error;
+    type Out = Option<String>;
 
-    fn parameter(&mut self, _: &'de KeyRef, _: BareItemFromInput<'de>) -> Result<(), fmt::Error> {
-        Err(fmt::Error)
+    fn parameter(&mut self, _: &'de KeyRef) -> impl BareItemVisitor<'de> {
+        self.0 = None;
+        Ignored
     }
 
-    fn finish(self) -> Result<String, fmt::Error> {
-        Ok(self.0)
+    fn finish(self) -> Option<String> {
+        self.0
     }
 }
 
