@@ -71,11 +71,6 @@ need() {
 
 need_python() { python_with_venv >/dev/null || printf '%s\n' python3 python3-venv; }
 
-need_node() {
-    need node nodejs
-    need npm
-}
-
 need_postgres() {
     [[ -z ${ONCEGATE_TEST_POSTGRES_BIN:-} ]] || return 0
     compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null || echo postgresql
@@ -140,10 +135,24 @@ require_venv() {
     cp "$requirements" "$dir/requirements.txt"
 }
 
+# --install leaves Node.js to the user, because the distributions' packages are too old.
+require_node() {
+    local major=26 version hint="get it from https://nodejs.org/en/download"
+    has node || fail "Node.js $major or later is not installed; $hint"
+
+    version=$(node --version)
+    [[ $version =~ ^v([0-9]+) ]] && ((BASH_REMATCH[1] >= major)) ||
+        fail "Node.js $major or later is needed, but $(command -v node) is $version; $hint"
+
+    has npm || fail "npm is not installed; it comes with Node.js from https://nodejs.org/en/download"
+}
+
 # require_node_packages DIR PROJECT: installs the packages of PROJECT/package-lock.json in DIR/node_modules.
 require_node_packages() {
     local dir=$1 project=$2
     local lock=$project/package-lock.json
+
+    require_node
     if cmp -s "$lock" "$dir/installed-lock.json"; then
         return
     fi

@@ -36,7 +36,3 @@ updates:
     groups:
       node-clients:
         patterns: ["*"]
-    ignore:
-      # Later versions do not run on Node.js 18, which CI gets from Debian 12.
-      - dependency-name: playwright-core
-        versions: [">=1.62.0"]

@@ -38,6 +38,10 @@ jobs:
       - uses: Swatinem/rust-cache@6323deb102c322ba6fcbdcafc7e3dddab59af2b6 # v2.9.2
         with:
           key: ${{ strategy.job-index }}
+      - uses: actions/setup-node@8fccf151e3ba8038c300f83b40c8fd1e94f9c5ce # v7.2.0
+        if: contains(matrix.command, 'apps')
+        with:
+          node-version: 26
       - name: Install micromamba, which installs Compose, nginx and Traefik
         if: contains(matrix.command, 'docker')
         uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
@@ -48,11 +52,11 @@ jobs:
 
   upgrade:
     runs-on: ubuntu-24.04
-    timeout-minutes: 45
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
-          # The tier builds an earlier commit.
+          # The tier builds earlier commits.
           fetch-depth: 0
       - run: rustup update stable
       - uses: Swatinem/rust-cache@6323deb102c322ba6fcbdcafc7e3dddab59af2b6 # v2.9.2
