@@ -35,7 +35,9 @@ pub fn with_remote_address(test: impl FnOnce()) {
         .arg("env");
 
     // sudo removes the variables with which a test finds its programs.
-    let is_needed = |name: &str| name == "PATH" || name.starts_with("ONCEGATE_TEST_");
+    let is_needed = |name: &str| {
+        matches!(name, "PATH" | "CARGO_BIN_EXE_oncegate") || name.starts_with("ONCEGATE_TEST_")
+    };
     for (name, value) in env::vars().filter(|(name, _)| is_needed(name)) {
         unshare.arg(format!("{name}={value}"));
     }

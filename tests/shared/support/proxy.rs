@@ -25,17 +25,14 @@ use super::{
 };
 
 /// Returns the path of the binary under test: `$ONCEGATE_TEST_BINARY`, which must have the same
-/// features as the tests, or the one that Cargo puts next to the `deps` directory of the test
-/// executable.
+/// features as the tests, or else the one that Cargo has built.
 pub fn binary() -> PathBuf {
     if let Some(path) = std::env::var_os("ONCEGATE_TEST_BINARY") {
         return std::fs::canonicalize(path).expect("ONCEGATE_TEST_BINARY should name a file");
     }
-    std::env::current_exe()
-        .unwrap()
-        .parent()
-        .unwrap()
-        .with_file_name("oncegate")
+
+    let built = std::env::var_os("CARGO_BIN_EXE_oncegate");
+    built.expect("Cargo should name the binary").into()
 }
 
 /// Keeps the variables that oncegate reads from being inherited.
