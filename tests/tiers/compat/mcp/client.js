@@ -5,8 +5,7 @@
 // the error.
 
 const readline = require("node:readline");
-const { Client } = require("@modelcontextprotocol/sdk/client/index.js");
-const { StreamableHTTPClientTransport } = require("@modelcontextprotocol/sdk/client/streamableHttp.js");
+const { Client, StreamableHTTPClientTransport } = require("@modelcontextprotocol/client");
 
 async function connect() {
   const requestInit = { headers: { Authorization: "Bearer alice" } };
@@ -22,7 +21,7 @@ async function pay(client, to, key) {
 
   try {
     // With `onprogress`, the SDK copies the request's ID to `_meta.progressToken`.
-    const result = await client.callTool(call, undefined, { onprogress() {} });
+    const result = await client.callTool(call, { onprogress() {} });
     const text = result.content[0].text;
     return result.isError ? `tool error: ${text}` : text;
   } catch (error) {

@@ -3,12 +3,9 @@
 //
 // LOOKUP_RESPONSE is for a transfer to bob. The lookup service also lists the recipients of all transfers at /ledger.
 
-// The SDK uses this global, which Node.js 18 lacks.
-globalThis.crypto ??= require("node:crypto").webcrypto;
-
 const http = require("node:http");
-const { McpServer } = require("@modelcontextprotocol/sdk/server/mcp.js");
-const { StreamableHTTPServerTransport } = require("@modelcontextprotocol/sdk/server/streamableHttp.js");
+const { NodeStreamableHTTPServerTransport } = require("@modelcontextprotocol/node");
+const { McpServer } = require("@modelcontextprotocol/server");
 const { z } = require("zod");
 
 const [port, lookupPort, lookupResponse, responseFormat] = process.argv.slice(2);
@@ -25,10 +22,10 @@ function createTransfer(transfer) {
 
 async function openSession() {
   const server = new McpServer({ name: "bank", version: "1.0.0" });
-  const inputSchema = { to: z.string(), reference: z.string().optional() };
+  const inputSchema = z.object({ to: z.string(), reference: z.string().optional() });
   server.registerTool("create_transfer", { inputSchema }, createTransfer);
 
-  const transport = new StreamableHTTPServerTransport({
+  const transport = new NodeStreamableHTTPServerTransport({
     enableJsonResponse: responseFormat === "json",
     sessionIdGenerator: () => crypto.randomUUID(),
     onsessioninitialized: (id) => sessions.set(id, transport),
