@@ -4,5 +4,6 @@ mod admin_records;
 mod cancellation_failover;
 mod ended_window;
 mod lease_expiry;
+mod missed_turns;
 mod probes;
 mod waiting;
