@@ -2,20 +2,32 @@
 
 use std::{env, fs, path::PathBuf};
 
-use crate::support::{
-    backend::Backend,
-    encryption::{KEY, with_keys},
-    proxy::{ProxyBuilder, binary},
-    settings::with_window,
-    upstream::Upstream,
+use crate::{
+    requests::with_routes,
+    support::{
+        backend::Backend,
+        encryption::{KEY, with_keys},
+        proxy::{ProxyBuilder, binary},
+        upstream::{Exchange, Script, Upstream},
+    },
 };
 
-/// Two binaries with the same configuration file and records. Only one may run at a time.
+/// Two binaries with the same configuration file and records. On the embedded store, only one may
+/// run at a time.
 pub(crate) struct Deployment {
+    pub(crate) backend: Backend,
     pub(crate) upstream: Upstream,
     /// The binary that finds the store empty.
     pub(crate) first: ProxyBuilder,
     pub(crate) second: ProxyBuilder,
+}
+
+/// Returns a script that answers the lookups of `forward-auth`, and passes the rest to `operation`.
+pub(crate) fn api(operation: impl Fn(&mut Exchange) + Send + Sync + 'static) -> Script {
+    Script::on_request(move |exchange| match exchange.request.target.as_str() {
+        "/me" => exchange.respond(200, &[], br#"{"id":"7"}"#),
+        _ => operation(exchange),
+    })
 }
 
 /// Runs `test` with either binary as the first, with and without encryption. `unknown` is the value
@@ -31,8 +43,8 @@ pub(crate) fn each_deployment(
 
             // Each deployment gets its own server, so that the first binary creates the schema.
             let backend = new_backend();
-            let upstream = Upstream::payments();
-            let mut config = with_window(backend.proxy_to_kill(&upstream), "1h")
+            let upstream = Upstream::start(api(|exchange| exchange.pay()));
+            let mut config = with_routes(backend.proxy_to_kill(&upstream))
                 .defaults(&format!("unknown = '{unknown}'"))
                 .defaults("reference = ['json:/amount']");
             if is_encrypted {
@@ -45,6 +57,7 @@ pub(crate) fn each_deployment(
                 config
             };
             test(&Deployment {
+                backend,
                 upstream,
                 first: with_binary(&first),
                 second: with_binary(&second),

@@ -1,20 +1,22 @@
-//! This build and the binary of an earlier commit take turns on one store, as in an upgrade and a
-//! rollback. Run these tests with `tests/run upgrade`, which builds that commit.
+//! This build and the binary of an earlier commit share one store, as in an upgrade and a rollback.
+//! Run these tests with `tests/run upgrade`, which builds those commits, and tests against each.
 
 use test_support as support;
 
 mod deployment;
+mod requests;
+
+use serde_json::json;
 
 use crate::{
-    deployment::{Deployment, each_deployment},
+    deployment::{Deployment, api, each_deployment},
+    requests::requests,
     support::{
-        admin::{expect_transition, id_of, list_all, release},
+        admin::{expect_transition, id_of, list_all, release, resolve},
         backend::Backend,
         client::Req,
         proxy::{Proxy, stop},
-        scripts::{execute_and_disconnect, execute_and_wait},
         sync::Latch,
-        upstream::Script,
     },
 };
 
@@ -38,33 +40,27 @@ on_each_store! {
     unknown_outcome_is_held => held;
     claim_of_a_killed_process_is_held => killed;
     response_of_a_takeover_is_replayed => taken_over;
+    verdict_is_honored => resolved;
 }
 
-/// Returns an ordinary payment, and requests whose records remember more about their headers. The
-/// upstream counts each as an operation of its own.
-fn requests() -> [Req; 4] {
-    [
-        Req::pay("8e03978e-40d5-43e8-bc93-6894a57f9324"),
-        Req::post("/uploads")
-            .auth("a")
-            .header("Upload-Length", "100"),
-        Req::pay("dry-run").header("X-Dry-Run", "true"),
-        Req::post("/orders")
-            .key("order-1")
-            .header("X-API-Key", "shop")
-            .header("Cookie", "sessionid=alice"),
-    ]
+mod running_instances_answer_each_others_retries {
+    on_each_store!(rolling: postgres, redis);
 }
 
 /// Lets the upstream execute each request, and lose its response.
 fn lose_responses(deployment: &Deployment, proxy: &Proxy) {
-    deployment.upstream.set_script(execute_and_disconnect());
+    deployment.upstream.set_script(api(|exchange| {
+        exchange.execute();
+        exchange.close();
+    }));
     for request in requests() {
         let response = proxy.send(&request);
         response.assert_problem(502, "outcome-unknown", "unknown");
     }
 
-    deployment.upstream.set_script(Script::pay());
+    deployment
+        .upstream
+        .set_script(api(|exchange| exchange.pay()));
 }
 
 /// Asserts that each request gets `idempotency_status`, and the response to its `execution`, which
@@ -127,14 +123,19 @@ fn held(new_backend: fn() -> Backend) {
 fn killed(new_backend: fn() -> Backend) {
     each_deployment(new_backend, "hold", |deployment| {
         let (upstream, latch) = (&deployment.upstream, Latch::new());
-        upstream.set_script(execute_and_wait(&latch, 201, "lost"));
+        let script_latch = latch.clone();
+        upstream.set_script(api(move |exchange| {
+            exchange.execute();
+            script_latch.wait();
+            exchange.close();
+        }));
 
         let mut first = deployment.first.start();
-        let _clients = requests().map(|request| request.begin(first.address()));
+        let _clients = Vec::from_iter(requests().iter().map(|one| one.begin(first.address())));
         upstream.wait_executions(requests().len());
         first.kill_9();
         latch.open();
-        upstream.set_script(Script::pay());
+        upstream.set_script(api(|exchange| exchange.pay()));
 
         let second = deployment.second.start();
         expect_held(&second);
@@ -168,5 +169,86 @@ fn taken_over(new_backend: fn() -> Backend) {
             stop(proxy);
         }
         assert_eq!(deployment.upstream.executions_total(), 2 * requests().len());
+    });
+}
+
+fn resolved(new_backend: fn() -> Backend) {
+    each_deployment(new_backend, "hold", |deployment| {
+        let first = deployment.first.start();
+        lose_responses(deployment, &first);
+        stop(first);
+
+        // The verdict has no response, because a request without a key would not get it.
+        let second = deployment.second.start();
+        for id in expect_held(&second) {
+            let verdict = json!({ "executed": true, "reason": "a test" });
+            expect_transition(resolve(&second, &id, verdict), "unknown", "completed");
+        }
+        stop(second);
+
+        for config in [&deployment.first, &deployment.second] {
+            let proxy = config.start();
+            for request in requests() {
+                let response = proxy.send(&request);
+                response.assert_problem(409, "response-not-stored", "executed");
+            }
+            stop(proxy);
+        }
+        assert_eq!(deployment.upstream.executions_total(), requests().len());
+    });
+}
+
+/// Both binaries run at once. Each retry reaches the second while its request is running on the
+/// first, and again afterwards.
+fn rolling(new_backend: fn() -> Backend) {
+    each_deployment(new_backend, "hold", |deployment| {
+        let (upstream, latch) = (&deployment.upstream, Latch::new());
+        let script_latch = latch.clone();
+        upstream.set_script(api(move |exchange| {
+            script_latch.wait();
+            exchange.pay();
+        }));
+        let [first, second] = [deployment.first.start(), deployment.second.start()];
+
+        for request in requests() {
+            let mut client = request.begin(first.address());
+            latch.wait_for_waiters(1);
+            let retry = second.send(&request);
+            retry.assert_problem(409, "in-progress", "in-progress");
+
+            latch.release_one();
+            client.response().assert_executed(201);
+        }
+
+        expect_responses(&second, "replayed", 1);
+        assert_eq!(upstream.executions_total(), requests().len());
+    });
+}
+
+#[test]
+fn record_of_an_ordinary_payment_keeps_its_size() {
+    each_deployment(Backend::redis, "hold", |deployment| {
+        let Backend::Redis(redis) = &deployment.backend else {
+            unreachable!("the store is Redis");
+        };
+
+        for (config, caller) in [(&deployment.first, "a"), (&deployment.second, "b")] {
+            let payment = Req::pay("8e03978e-40d5-43e8-bc93-6894a57f9324")
+                .auth(&format!("sk_live_{caller}"))
+                .header("Accept", "application/json")
+                .header("Cookie", "sessionid=1")
+                .header("User-Agent", "shop/1.0")
+                .header("X-Forwarded-For", "192.0.2.1")
+                .header("X-Request-Id", "1");
+
+            let proxy = config.start();
+            proxy.send(&payment).assert_executed(201);
+            stop(proxy);
+        }
+
+        let keys = redis.record_keys();
+        let sizes = Vec::from_iter(keys.iter().map(|key| redis.command(&["STRLEN", key])));
+        assert_eq!(sizes.len(), 2);
+        assert_eq!(sizes[0], sizes[1]);
     });
 }
