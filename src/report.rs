@@ -14,6 +14,7 @@ mod findings;
 mod route;
 mod summary;
 mod traffic;
+mod untrusted_proxy;
 mod wording;
 
 use oncegate_core::idempotency::WallMillis;

@@ -107,8 +107,9 @@ pub(super) struct Server {
     pub(super) tls: ServerTls,
     /// Networks, such as `"10.0.0.0/8"`, whose peers may set `Forwarded`, `X-Forwarded-*` and
     /// `trusted-header:NAME` headers. Peers on a Unix socket are always trusted. oncegate removes
-    /// these headers from all other requests. If it removes a forwarding header from a peer with a
-    /// loopback or other non-public address, the upstream sees the client as `192.88.99.0`.
+    /// these headers from other requests, except that the forwarding headers of `127.0.0.1` and
+    /// `::1` pass unchanged. If it removes one from another non-public address, the upstream sees
+    /// the client as `192.88.99.0`.
     #[schemars(transform = allow_string)]
     pub(super) trusted_proxies: List<IpNet>,
     /// Maximum number of open client connections. Further connections wait to be accepted.
@@ -197,8 +198,9 @@ pub(super) struct Upstream {
     /// `upstream` sends the host in `url`.
     #[schemars(extend("default" = "preserve"))]
     pub(super) host: Located<HostPolicy>,
-    /// Forwarding headers to add: `x-forwarded`, `forwarded`, `both` or `none`. The address
-    /// `192.88.99.0`, for a peer outside `server.trusted_proxies`, is written even with `none`.
+    /// Forwarding headers to add: `x-forwarded`, `forwarded`, `both` or `none`. For a peer at
+    /// `127.0.0.1` or `::1` that is not in `server.trusted_proxies`, only a scheme or host that the
+    /// upstream would lose is added. The address `192.88.99.0` is written even with `none`.
     #[schemars(extend("default" = "x-forwarded"))]
     pub(super) forwarded: Located<ForwardedStyle>,
 }

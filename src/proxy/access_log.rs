@@ -24,7 +24,7 @@ use super::{
     ConfigSnapshot, Proxy, Settings,
     observe::tally::Counters,
     reply::problem::{Problem, cause},
-    request::{InboundHead, RequestContext, client, is_trusted, is_unread_key_header},
+    request::{InboundHead, RequestContext, client, is_unread_key_header},
 };
 use crate::{
     answer::{Answer, IdempotencyStatus, ProblemType},
@@ -133,7 +133,7 @@ impl AccessLog {
             .settings
             .log_path
             .then(|| format!("{:.MAX_PATH_LENGTH$}", request.uri().path()));
-        let is_trusted_proxy = |address| is_trusted(&config, address);
+        let is_trusted_proxy = |address| config.settings.trusts(address);
         let client = client::find_address(peer, request.headers(), is_trusted_proxy);
 
         Self {

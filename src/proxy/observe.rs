@@ -4,6 +4,7 @@
 //! the store's write. An observation therefore cannot change an outcome.
 
 mod duplicates;
+pub(crate) mod peers;
 pub(crate) mod route;
 pub(crate) mod running;
 pub(crate) mod shadow;
@@ -11,7 +12,6 @@ pub(crate) mod tally;
 
 use std::{
     collections::{BTreeMap, HashMap},
-    net::IpAddr,
     sync::Arc,
 };
 
@@ -27,13 +27,10 @@ use parking_lot::Mutex;
 pub(super) use self::route::RouteObservations;
 use self::{
     duplicates::{RecentExecutions, Started},
+    peers::Peers,
     running::RunningCalls,
-    tally::Tally,
 };
-use super::{
-    ConfigSnapshot,
-    request::{RequestContext, is_trusted},
-};
+use super::{ConfigSnapshot, request::RequestContext};
 use crate::{
     fault::Cause,
     telemetry::{
@@ -51,14 +48,7 @@ pub(crate) struct Observations {
     pub(crate) calls: RunningCalls,
     unmatched: Mutex<UnmatchedPaths>,
     bypassed: Mutex<DayCount>,
-    untrusted_proxy: Mutex<Option<UntrustedProxy>>,
-}
-
-/// The latest peer whose client the upstream saw as the placeholder address.
-#[derive(Clone, Copy)]
-struct UntrustedProxy {
-    address: IpAddr,
-    seen_at: WallMillis,
+    pub(crate) peers: Peers,
 }
 
 /// What [`Observations::record_execution`] needs to know about a request.
@@ -164,22 +154,6 @@ impl Observations {
 
     pub(crate) fn bypassed_in_last_day(&self, now: WallMillis) -> u64 {
         self.bypassed.lock().total(now)
-    }
-
-    pub(super) fn record_untrusted_proxy(&self, address: IpAddr) {
-        let seen_at = timestamp::now();
-        *self.untrusted_proxy.lock() = Some(UntrustedProxy { address, seen_at });
-    }
-
-    /// Returns the latest untrusted proxy, unless it is no longer recent or `config` now trusts it.
-    pub(crate) fn untrusted_proxy(
-        &self,
-        config: &ConfigSnapshot,
-        now: WallMillis,
-    ) -> Option<IpAddr> {
-        let UntrustedProxy { address, seen_at } = (*self.untrusted_proxy.lock())?;
-
-        (Tally::covers(seen_at, now) && !is_trusted(config, Some(address))).then_some(address)
     }
 
     pub(crate) fn busiest_unmatched(&self) -> BTreeMap<String, u64> {

@@ -2,11 +2,11 @@
 
 pub(crate) mod client;
 pub(super) mod key_forwarding;
+mod peer;
 pub(super) mod validate;
 
 use std::{
     mem,
-    net::IpAddr,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -14,13 +14,13 @@ use std::{
     time::Duration,
 };
 
-use http::{HeaderName, Request, StatusCode, Uri, Version, header, request::Parts, uri::Scheme};
+use http::{
+    HeaderMap, HeaderName, Request, StatusCode, Uri, Version, header, request::Parts, uri::Scheme,
+};
 use http_body_util::BodyExt;
 use oncegate_core::{
     idempotency::{
         CancelHeader, Overload, RequestHead,
-        identity::caller::{PeerTrust, strip_untrusted_headers},
-        message::request::remove_headers,
         policy::{KeyRules, transport::Transport},
     },
     routes::Route,
@@ -28,6 +28,7 @@ use oncegate_core::{
 
 use self::{
     client::{AbortOnDisconnect, ClientConnection, HalfCloseGrace},
+    peer::Peer,
     validate::{ProtocolError, ValidatedHead},
 };
 use super::{
@@ -35,7 +36,7 @@ use super::{
 };
 use crate::upstream::{
     LastAddress,
-    headers::{self, ClientHop, Placeholder, RequestKind, RewriteError},
+    headers::{self, ClientHop, RequestKind, RewriteError},
 };
 
 /// The state that every stage of request handling needs.
@@ -61,10 +62,7 @@ pub(crate) struct RequestContext {
 pub(super) struct InboundHead {
     pub(super) parts: Parts,
     pub(super) validated: ValidatedHead,
-    /// The client's address, or `None` on a Unix socket.
-    peer: Option<IpAddr>,
-    /// Set if the peer seems to be a proxy that is missing from `server.trusted_proxies`.
-    placeholder: Option<Placeholder>,
+    peer: Peer,
     is_encrypted: bool,
     /// What is known about TLS, apart from the headers that remain in `parts`.
     pub(super) transport: Transport,
@@ -93,36 +91,18 @@ impl RequestContext {
             Transport::Plain
         };
 
-        let mut placeholder = None;
-        if let Some(header) = parts.headers.keys().find(|name| needs_trust(name))
-            && let Some(peer) = client.peer()
-            && !is_trusted(&config, Some(peer))
-        {
-            warn_about_untrusted_peer(&config, peer, header);
-
-            // These two must see the headers before any of them is removed.
+        let peer = Peer::inspect(&config, client.peer(), &mut parts.headers, |received| {
             if transport == Transport::Plain {
-                transport = Transport::of_request(&parts.headers, &validated.authority);
+                transport = Transport::of_request(received, &validated.authority);
             }
-            placeholder = Placeholder::for_untrusted(peer, &parts.headers);
-            if placeholder.is_some() {
-                proxy.observations.record_untrusted_proxy(peer);
-            }
-
-            // The caller tag must not cover a host that the upstream is not told. A lookup or a
-            // probe would ask one tenant, and its answer would be applied to the record of another.
-            remove_headers(&mut parts.headers, |name| {
-                matches!(name.as_str(), "forwarded" | "x-forwarded-host")
-            });
-        }
-        remove_spoofed_headers(&config, &*client, &mut parts);
+        });
+        proxy.observations.peers.record(peer.untrusted_proxy());
 
         let cancel = CancelHeader::take(&mut parts.headers);
         let inbound = Arc::new(InboundHead {
             parts,
             validated,
-            peer: client.peer(),
-            placeholder,
+            peer,
             is_encrypted: client.is_encrypted(),
             transport,
             key_removing_route: OnceLock::new(),
@@ -198,6 +178,11 @@ impl RequestContext {
 }
 
 impl InboundHead {
+    /// Returns a local peer's `Forwarded` and `X-Forwarded-Host`, which `parts` lacks.
+    pub(super) fn local_hosts(&self) -> Option<&HeaderMap> {
+        self.peer.local_hosts.as_ref()
+    }
+
     pub(super) fn record_accepted_lookup(&self) {
         self.has_accepted_lookup.store(true, Relaxed);
     }
@@ -226,21 +211,26 @@ impl InboundHead {
         &self,
         proxy: &Proxy,
         config: &ConfigSnapshot,
-        head: Parts,
+        mut head: Parts,
         kind: RequestKind,
     ) -> Result<Parts, ProtocolError> {
         let hop = ClientHop {
-            peer: self.peer,
-            trusted: is_trusted(config, self.peer),
+            peer: self.peer.address,
+            kind: self.peer.kind,
             scheme: if self.is_encrypted { "https" } else { "http" },
             authority: &self.validated.authority,
             pseudonym: &proxy.pseudonym,
             version: self.parts.version,
         };
 
+        for (name, value) in self.local_hosts().into_iter().flatten() {
+            let appended = head.headers.try_append(name, value.clone());
+            appended.map_err(RewriteError::from)?;
+        }
+
         let settings = config.upstream.settings();
         let mut outbound = headers::rewrite_request(head, &hop, kind, settings)?;
-        if let Some(placeholder) = self.placeholder {
+        if let Some(placeholder) = self.peer.placeholder {
             placeholder.write(&mut outbound.headers, &hop, settings.forwarded)?;
         }
         if let Some(route) = self.key_removing_route.get() {
@@ -278,67 +268,6 @@ impl From<RewriteError> for ProtocolError {
             }
         }
     }
-}
-
-/// Returns whether the peer is in `server.trusted_proxies`. Unix socket peers, which have no
-/// address, are always trusted.
-pub(super) fn is_trusted(config: &ConfigSnapshot, peer: Option<IpAddr>) -> bool {
-    let Some(address) = peer else {
-        return true;
-    };
-
-    let networks = &config.settings.trusted_proxies;
-    networks.iter().any(|network| network.contains(&address))
-}
-
-/// Removes spoofed values of the headers that a scope lists as `trusted-header:NAME`. They identify
-/// the caller, so only a trusted proxy may set them. This applies on every route, because the
-/// upstream may trust them too.
-fn remove_spoofed_headers(
-    config: &ConfigSnapshot,
-    client: &dyn ClientConnection,
-    request: &mut Parts,
-) {
-    let trusted_headers = &config.settings.trusted_headers;
-    if trusted_headers.is_empty() {
-        return;
-    }
-
-    let peer = if is_trusted(config, client.peer()) {
-        PeerTrust::Trusted
-    } else {
-        PeerTrust::Untrusted
-    };
-    strip_untrusted_headers(&mut request.headers, trusted_headers, peer);
-}
-
-/// Warns once that an untrusted peer's forwarding header, such as `X-Forwarded-Proto`, is dropped.
-/// If the peer is a load balancer that ends TLS, the upstream then sees plain HTTP, and may
-/// redirect in a loop.
-fn warn_about_untrusted_peer(config: &ConfigSnapshot, peer: IpAddr, header: &HeaderName) {
-    config.untrusted_peer_warning.call_once(|| {
-        let mut networks = config.settings.trusted_proxies.clone();
-        networks.push(peer.into());
-
-        // The quotes are single, so that the line can be copied from a JSON log.
-        let quoted: Vec<_> = networks
-            .iter()
-            .map(|network| format!("'{network}'"))
-            .collect();
-        let list = quoted.join(", ");
-        tracing::warn!(
-            %peer, %header,
-            "dropped a forwarding header from an untrusted peer; only if this peer is your load \
-             balancer, set `trusted_proxies = [{list}]` in [server] (or --trusted-proxies, or \
-             ONCEGATE_TRUSTED_PROXIES)"
-        );
-    });
-}
-
-/// Returns whether `name` is a forwarding header that is kept only from a trusted peer. A name with
-/// underscores, such as `X_Forwarded_For`, is dropped from every peer, so trust would not help.
-fn needs_trust(name: &HeaderName) -> bool {
-    headers::is_forwarding(name) && !name.as_str().contains('_')
 }
 
 /// Returns whether `name` suggests an idempotency key, as `X-Idempotency-Key` does.

@@ -1,6 +1,6 @@
 //! Derives the one list of findings, which decides both the colors and `oncegate report --check`.
 
-use std::{cmp::Reverse, collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
+use std::{cmp::Reverse, collections::BTreeSet, sync::Arc, time::Duration};
 
 use oncegate_core::{
     idempotency::{
@@ -18,6 +18,7 @@ use super::{
     },
     evidence::{self, Evidence},
     traffic::Traffic,
+    untrusted_proxy::UntrustedProxy,
 };
 use crate::{
     answer::Answer,
@@ -69,7 +70,7 @@ pub(super) enum Kind<'a> {
     StoreNotDurable(String),
     AllOff(AllOff),
     UnparsableRequests(u64),
-    UntrustedProxy(IpAddr),
+    UntrustedProxy(UntrustedProxy),
 
     Risk(Risk),
     ShadowDuplicates {
@@ -102,6 +103,7 @@ impl Kind<'_> {
                 (*count > 0).then_some(Error)
             }
             Self::Unresolved(count) => (*count > 0).then_some(Warning),
+            Self::UntrustedProxy(proxy) if proxy.has_most_requests => Some(Error),
             // Any client on a private network can cause this, so it must not fail the check.
             Self::UntrustedProxy(_) => Some(Warning),
             // A stranger can cause each of these, so none may fail the check.
@@ -197,8 +199,8 @@ impl Instance<'_> {
         if proxy.metrics.has_last_reload_failed() {
             kinds.push(Kind::ReloadFailed);
         }
-        let untrusted_proxy = proxy.observations.untrusted_proxy(config, self.now);
-        kinds.extend(untrusted_proxy.map(Kind::UntrustedProxy));
+        let proxies = proxy.observations.peers.untrusted_proxies(self.now);
+        kinds.extend(UntrustedProxy::find(proxies, &config.settings).map(Kind::UntrustedProxy));
         kinds.extend(config.routes.all_off().map(Kind::AllOff));
         kinds.extend([
             Kind::unresolved(&self.checks),

@@ -17,6 +17,7 @@ use super::{
     evidence::Evidence,
     findings::{Finding, Kind},
     traffic::Traffic,
+    untrusted_proxy::UntrustedProxy,
 };
 use crate::{
     answer::{Answer, IdempotencyStatus::NotExecuted},
@@ -161,7 +162,7 @@ impl Kind<'_> {
             Self::UnparsableRequests(count) => {
                 requests(count, "could not be parsed, and did not reach the API")
             }
-            Self::UntrustedProxy(peer) => format!(
+            Self::UntrustedProxy(UntrustedProxy { peer, .. }) => format!(
                 "{peer} sent forwarding headers but is not trusted, so the API saw its clients as \
                  {PLACEHOLDER_ADDRESS}"
             ),
@@ -227,10 +228,7 @@ impl Kind<'_> {
             Self::UnparsableRequests(_) => {
                 "the log has the causes and clients (docs/reference/http.md#unparsable-requests)"
             }
-            Self::UntrustedProxy(_) => {
-                "only if that peer is your proxy, add it to `server.trusted_proxies` \
-                 (docs/troubleshooting.md#every-client-has-the-same-address)"
-            }
+            Self::UntrustedProxy(proxy) => &proxy.remedy,
 
             Self::Risk(risk) => risk.remedy(),
             Self::ShadowDuplicates { has_hashes, .. } if *has_hashes => {

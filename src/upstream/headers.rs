@@ -40,15 +40,26 @@ use super::{HostPolicy, Settings};
 pub(crate) struct ClientHop<'a> {
     /// The peer address, or `None` on a Unix socket.
     pub peer: Option<IpAddr>,
-    /// Whether the peer is in `server.trusted_proxies`, so that its forwarding headers are
-    /// preserved.
-    pub trusted: bool,
+    pub kind: PeerKind,
     pub scheme: &'static str,
     /// The authority from the request target, `:authority` or `Host`. Empty if the request has none
     /// (HTTP/1.0).
     pub authority: &'a str,
     pub pseudonym: &'a Pseudonym,
     pub version: Version,
+}
+
+/// What happens to the forwarding headers of a peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PeerKind {
+    /// It is in `server.trusted_proxies`, or on a Unix socket. Its headers are kept and completed.
+    Trusted,
+    /// It is not trusted, and is `127.0.0.1` or `::1`. An upstream on the same host sees that
+    /// address with or without this proxy, and judges the headers as it always has. They pass
+    /// unchanged.
+    Local,
+    /// Its headers are replaced.
+    Untrusted,
 }
 
 /// How a request is forwarded.
@@ -223,8 +234,9 @@ fn upgrade_header(
 /// - The target becomes origin-form with the same path and query bytes, or `*` for a server-wide
 ///   `OPTIONS`.
 /// - `Host` follows [`Settings::host`].
-/// - Hop-by-hop headers and `Idempotency-Record-Id` are removed, and `CDN-Loop` and the forwarding
-///   headers are added. `Connection` cannot remove [every header](forwarded::is_set_by_proxies).
+/// - Hop-by-hop headers and `Idempotency-Record-Id` are removed, and `CDN-Loop` is added.
+///   `Connection` cannot remove [every header](forwarded::is_set_by_proxies).
+/// - The forwarding headers follow [`PeerKind`] and [`Settings::forwarded`].
 /// - Nonstandard headers that [may set the body's length](may_set_body_length) are removed.
 /// - `Max-Forwards` is decremented for `OPTIONS`.
 ///
@@ -267,7 +279,7 @@ pub(crate) fn rewrite_request(
         let decremented = decrement_max_forwards(received);
         headers.try_insert(header::MAX_FORWARDS, decremented)?;
     }
-    forwarded::add_hop(headers, hop, settings.forwarded)?;
+    forwarded::add_hop(headers, hop, settings)?;
 
     // The nominated names must also be removed from the trailers, which arrive after the body.
     if !nominated.names.is_empty() {

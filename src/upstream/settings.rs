@@ -200,3 +200,19 @@ pub enum ForwardedStyle {
     /// Add nothing. Forwarding headers from untrusted peers are still removed.
     None,
 }
+
+impl ForwardedStyle {
+    pub(super) fn has_x_forwarded(self) -> bool {
+        match self {
+            Self::XForwarded | Self::Both => true,
+            Self::Forwarded | Self::None => false,
+        }
+    }
+
+    pub(super) fn has_forwarded(self) -> bool {
+        match self {
+            Self::Forwarded | Self::Both => true,
+            Self::XForwarded | Self::None => false,
+        }
+    }
+}

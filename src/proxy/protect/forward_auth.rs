@@ -35,7 +35,7 @@ use crate::{
     runtime::boot_time::BootTime,
     upstream::{
         self, CheckAnswer, Destination, LastAddress, Upstream,
-        headers::{ClientHop, RequestKind, rewrite_request},
+        headers::{ClientHop, PeerKind, RequestKind, rewrite_request},
     },
 };
 
@@ -220,7 +220,7 @@ pub(crate) async fn look_up_stranger(
 
     let hop = ClientHop {
         peer: None,
-        trusted: false,
+        kind: PeerKind::Untrusted,
         // A redirect to HTTPS would hide the answer.
         scheme: "https",
         authority,

@@ -283,9 +283,7 @@ impl InFlightTable {
     /// Counts a request towards `limits.waiters`, or returns `None` if there are `max_total`.
     pub(super) fn count_waiter(&self, max_total: usize) -> Option<CountedWaiter<'_>> {
         let increment = |count| (count < max_total).then_some(count + 1);
-        self.waiting
-            .try_update(Relaxed, Relaxed, increment)
-            .ok()?;
+        self.waiting.try_update(Relaxed, Relaxed, increment).ok()?;
         Some(CountedWaiter(&self.waiting))
     }
 

@@ -46,7 +46,7 @@ use crate::{
     runtime::{boot_time::BootTime, memory_budget::MemoryBudget, shutdown::Phase},
     upstream::{
         self, Destination, Upstream, UpstreamPermit, WaitState,
-        headers::{self, ClientHop, RequestKind},
+        headers::{self, ClientHop, PeerKind, RequestKind},
     },
 };
 
@@ -320,11 +320,11 @@ pub(crate) async fn run_for_operator(
     subject: Subject,
     trace: &mut Vec<String>,
 ) -> Result<Proof, Failure> {
-    // `trusted` keeps the forwarding headers in `head`, such as `X-Forwarded-For`.
+    // A trusted peer keeps the forwarding headers in `head`, such as `X-Forwarded-For`.
     let pseudonym = random_pseudonym();
     let hop = ClientHop {
         peer: None,
-        trusted: true,
+        kind: PeerKind::Trusted,
         scheme: "http",
         authority,
         pseudonym: &pseudonym,

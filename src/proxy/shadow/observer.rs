@@ -81,7 +81,8 @@ impl Observer {
         let headers = parsed.credentials.headers(&self.inbound.parts.headers);
         let namespace = shadow::namespace(&self.config.settings.namespace);
         let (policy, hash_key) = (&self.route.policy, &self.proxy.hash_key);
-        let request = IdentifiedRequest::new(policy, headers, key, &caller, &namespace, hash_key);
+        let request = IdentifiedRequest::new(policy, headers, key, &caller, &namespace, hash_key)
+            .with_local_hosts(self.inbound.local_hosts());
         let mut claim = self.new_claim(request, parsed.fingerprint, upload_time);
 
         let observations = self.config.observations(&self.route);

@@ -1,7 +1,7 @@
 //! Builds the `CDN-Loop`, `Forwarded` and `X-Forwarded-*` request headers.
 //!
-//! Forwarding headers from an untrusted peer are removed. Spellings with underscores are always
-//! removed, because some servers treat them as the real headers.
+//! [`PeerKind`] says whose forwarding headers are removed. Spellings with underscores always are,
+//! because some servers treat them as the real headers.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -11,14 +11,16 @@ use http::{
 };
 use oncegate_core::idempotency::message::request::is_same_name;
 
-use super::{ClientHop, RewriteError, entry, header_value, join_lines, list_members};
-use crate::upstream::ForwardedStyle;
+use super::{
+    ClientHop, PeerKind, RewriteError, entry, header_value, join_lines, list, list_members,
+};
+use crate::upstream::{HostPolicy, Settings};
 
 pub(crate) const CDN_LOOP: &str = "cdn-loop";
 
 pub(super) const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
-const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
+pub(super) const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 
 /// This process's name in `CDN-Loop` (RFC 8586), by which it recognizes a request that has looped.
 ///
@@ -63,7 +65,7 @@ pub(crate) fn is_forwarding(name: &HeaderName) -> bool {
 
 /// Returns whether `name` is a forwarding header that the peer of `hop` may not set.
 pub(super) fn is_spoofed(name: &HeaderName, hop: &ClientHop<'_>) -> bool {
-    is_forwarding(name) && (!hop.trusted || name.as_str().contains('_'))
+    is_forwarding(name) && (hop.kind == PeerKind::Untrusted || name.as_str().contains('_'))
 }
 
 /// Returns whether `name` is a forwarding header, or a name for the client's address such as
@@ -76,25 +78,96 @@ pub(crate) fn is_set_by_proxies(name: &HeaderName) -> bool {
     is_forwarding(name) || name.as_str().ends_with("-ip")
 }
 
-/// Adds this hop to `CDN-Loop`, and to the forwarding headers that `style` requires.
-/// The values that a trusted peer has sent are preserved.
+/// Adds this hop to `CDN-Loop`, and to the forwarding headers that [`Settings::forwarded`] requires.
+/// The values that are still present are preserved.
 pub(super) fn add_hop(
     headers: &mut HeaderMap,
     hop: &ClientHop<'_>,
-    style: ForwardedStyle,
+    settings: &Settings,
 ) -> Result<(), RewriteError> {
     let cdn_loop = const { HeaderName::from_static(CDN_LOOP) };
     append_member(headers, cdn_loop, hop.pseudonym.member.clone())?;
 
-    match style {
-        ForwardedStyle::XForwarded => add_x_forwarded(headers, hop),
-        ForwardedStyle::Forwarded => add_forwarded(headers, hop),
-        ForwardedStyle::Both => {
-            add_x_forwarded(headers, hop)?;
-            add_forwarded(headers, hop)
-        }
-        ForwardedStyle::None => Ok(()),
+    match hop.kind {
+        PeerKind::Local => return add_lost_values(headers, hop, settings),
+        PeerKind::Trusted | PeerKind::Untrusted => {}
     }
+
+    if settings.forwarded.has_x_forwarded() {
+        add_x_forwarded(headers, hop)?;
+    }
+    if settings.forwarded.has_forwarded() {
+        add_forwarded(headers, hop)?;
+    }
+    Ok(())
+}
+
+/// Adds the host and the scheme of a local peer's request, if this proxy hides them from the
+/// upstream and the peer has not sent them.
+fn add_lost_values(
+    headers: &mut HeaderMap,
+    hop: &ClientHop<'_>,
+    settings: &Settings,
+) -> Result<(), RewriteError> {
+    let loses_host = settings.host == HostPolicy::Upstream && !hop.authority.is_empty();
+    let loses_scheme = hop.scheme == "https";
+
+    for (is_lost, name, parameter, value) in [
+        (loses_host, X_FORWARDED_HOST, "host", hop.authority),
+        (loses_scheme, X_FORWARDED_PROTO, "proto", hop.scheme),
+    ] {
+        if !is_lost || first_value(headers, &name, parameter).is_some() {
+            continue;
+        }
+
+        if settings.forwarded.has_x_forwarded() {
+            headers.try_insert(name, header_value(value.into())?)?;
+        }
+        if settings.forwarded.has_forwarded() {
+            add_to_last_element(headers, &format!("{parameter}={}", quote_if_needed(value)))?;
+        }
+    }
+    Ok(())
+}
+
+/// Adds `pair` to `Forwarded`. A new element would make an upstream that counts its proxies read
+/// the wrong one.
+fn add_to_last_element(headers: &mut HeaderMap, pair: &str) -> Result<(), RewriteError> {
+    let lines = headers.get_all(header::FORWARDED).iter();
+    let lines = lines
+        .map(HeaderValue::as_bytes)
+        .filter(|line| !line.is_empty());
+
+    let mut value = Vec::from_iter(lines).join(", ".as_bytes());
+    if !value.is_empty() {
+        value.push(b';');
+    }
+    value.extend(pair.as_bytes());
+
+    headers.try_insert(header::FORWARDED, header_value(value)?)?;
+    Ok(())
+}
+
+/// Returns the first member of the header `name`, or else the first `parameter` in `Forwarded`.
+pub(super) fn first_value<'a>(
+    headers: &'a HeaderMap,
+    name: &HeaderName,
+    parameter: &str,
+) -> Option<&'a [u8]> {
+    let value_of = |pair: &'a [u8]| {
+        let (start, rest) = pair.trim_ascii().split_at_checked(parameter.len())?;
+        let value = rest.strip_prefix(b"=")?;
+        let ([b'"', value @ .., b'"'] | value) = value;
+        start
+            .eq_ignore_ascii_case(parameter.as_bytes())
+            .then_some(value)
+    };
+
+    let elements = list(headers, header::FORWARDED);
+    let mut pairs = elements.flat_map(|element| element.split(|&byte| byte == b';'));
+    list(headers, name.clone())
+        .next()
+        .or_else(|| pairs.find_map(value_of))
 }
 
 fn add_x_forwarded(headers: &mut HeaderMap, hop: &ClientHop<'_>) -> Result<(), RewriteError> {

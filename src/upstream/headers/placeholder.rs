@@ -5,11 +5,11 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use http::{HeaderMap, HeaderName, header};
+use http::{HeaderMap, HeaderName, HeaderValue, header};
 
 use super::{
     ClientHop, RewriteError,
-    forwarded::{X_FORWARDED_FOR, forwarded_element},
+    forwarded::{X_FORWARDED_FOR, X_FORWARDED_PROTO, first_value, forwarded_element},
     header_value, list,
 };
 use crate::upstream::ForwardedStyle;
@@ -35,6 +35,9 @@ pub(crate) struct Placeholder {
     entries: usize,
     has_real_ip: bool,
     has_forwarded: bool,
+    /// Whether the proxy says that its client used HTTPS. Without that claim, the upstream would
+    /// drop `Secure` from its cookies. A client who forges it weakens only their own connection.
+    claims_https: bool,
 }
 
 impl Placeholder {
@@ -46,10 +49,12 @@ impl Placeholder {
         }
 
         let entries = list(received, X_FORWARDED_FOR).take(MAX_ENTRIES).count();
+        let scheme = first_value(received, &X_FORWARDED_PROTO, "proto");
         Some(Self {
             entries: entries.max(1),
             has_real_ip: received.contains_key(X_REAL_IP),
             has_forwarded: received.contains_key(header::FORWARDED),
+            claims_https: scheme.is_some_and(|scheme| scheme.eq_ignore_ascii_case(b"https")),
         })
     }
 
@@ -69,14 +74,21 @@ impl Placeholder {
         let entries = vec![address.as_str(); self.entries].join(", ");
         headers.try_insert(X_FORWARDED_FOR, header_value(entries.into())?)?;
 
+        let mut hop = *hop;
+        hop.peer = Some(PLACEHOLDER_ADDRESS.into());
+        if self.claims_https {
+            hop.scheme = "https";
+            headers.try_insert(X_FORWARDED_PROTO, HeaderValue::from_static(hop.scheme))?;
+        }
+
         if self.has_forwarded || headers.contains_key(header::FORWARDED) {
             let element = match style {
                 // An upstream that finds `Forwarded` may ignore `X-Forwarded-Host` and
                 // `X-Forwarded-Proto`, so the element repeats them.
                 ForwardedStyle::XForwarded | ForwardedStyle::Forwarded | ForwardedStyle::Both => {
-                    let peer = Some(PLACEHOLDER_ADDRESS.into());
-                    forwarded_element(&ClientHop { peer, ..*hop })
+                    forwarded_element(&hop)
                 }
+                ForwardedStyle::None if self.claims_https => format!("for={address};proto=https"),
                 ForwardedStyle::None => format!("for={address}"),
             };
             headers.try_insert(header::FORWARDED, header_value(element.into())?)?;
@@ -127,11 +139,11 @@ mod tests {
 
     #[test]
     fn non_public_peer_gets_the_placeholder() {
-        let peers = "0.0.0.1 127.0.0.1 127.0.0.6 169.254.1.2 10.0.0.7 172.16.0.1 172.31.255.255 \
+        let peers = "0.0.0.1 127.0.0.6 169.254.1.2 10.0.0.7 172.16.0.1 172.31.255.255 \
                      192.168.1.1 100.64.0.0 100.127.255.255 192.0.0.2 \
                      198.18.0.1 198.19.255.255 240.0.0.1 \
-                     ::1 fe80::1 fc00::1 fd12::1 fec0::1 2001:2::1 \
-                     64:ff9b:1::1 ::ffff:127.0.0.1 ::ffff:10.0.0.7";
+                     fe80::1 fc00::1 fd12::1 fec0::1 2001:2::1 \
+                     64:ff9b:1::1 ::ffff:127.0.0.6 ::ffff:10.0.0.7";
 
         for peer in peers.split_whitespace() {
             assert!(gets_placeholder(peer), "{peer}");

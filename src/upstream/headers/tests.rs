@@ -19,7 +19,7 @@ struct Case {
     method: Method,
     uri: &'static str,
     peer: Option<&'static str>,
-    trusted: bool,
+    peer_kind: PeerKind,
     authority: &'static str,
     version: Version,
     kind: RequestKind,
@@ -32,7 +32,7 @@ impl Case {
             method: Method::GET,
             uri: "/",
             peer: Some("192.0.2.1"),
-            trusted: false,
+            peer_kind: PeerKind::Untrusted,
             authority: "api.test",
             version: Version::HTTP_11,
             kind: STREAMED,
@@ -55,7 +55,7 @@ impl Case {
 
     fn trusted(style: ForwardedStyle) -> Self {
         Self {
-            trusted: true,
+            peer_kind: PeerKind::Trusted,
             ..Self::untrusted(style)
         }
     }
@@ -93,7 +93,7 @@ impl Case {
 
         let hop = ClientHop {
             peer: self.peer.map(|peer| peer.parse().unwrap()),
-            trusted: self.trusted,
+            kind: self.peer_kind,
             scheme: "http",
             authority: self.authority,
             pseudonym: &Pseudonym::new("proxy"),

@@ -9,7 +9,7 @@ use tokio::io::DuplexStream;
 use super::*;
 use crate::{
     BoxError,
-    upstream::headers::{ClientHop, Pseudonym, RequestKind, rewrite_request},
+    upstream::headers::{ClientHop, PeerKind, Pseudonym, RequestKind, rewrite_request},
 };
 
 const STREAMED: RequestKind = RequestKind::Streamed { upgrade: false };
@@ -31,7 +31,7 @@ async fn forward(
     };
     let hop = ClientHop {
         peer: Some("192.0.2.1".parse().unwrap()),
-        trusted: false,
+        kind: PeerKind::Untrusted,
         scheme: "http",
         authority: &authority,
         pseudonym: &Pseudonym::new("proxy"),

@@ -1,7 +1,7 @@
 //! A blocking HTTP/2 client (prior knowledge or TLS) with control over stream resets and flow
 //! control.
 
-use std::convert::identity;
+use std::{convert::identity, os::fd::AsFd};
 
 use bytes::Bytes;
 use h2::{
@@ -96,9 +96,11 @@ impl H2Client {
             .enable_all()
             .build()
             .unwrap();
-        let address = to.tcp();
+        let descriptor = to.connect().unwrap().as_fd().try_clone_to_owned();
+        let stream = std::net::TcpStream::from(descriptor.unwrap());
+        stream.set_nonblocking(true).unwrap();
         let sender = runtime.block_on(async {
-            let stream = TcpStream::connect(address).await.unwrap();
+            let stream = TcpStream::from_std(stream).unwrap();
             let (sender, connection) = builder.handshake(wrap(stream)).await.unwrap();
             tokio::spawn(async {
                 // Connection errors surface on the individual streams.

@@ -5,7 +5,7 @@
 
 use std::{
     io::{self, Read, Write},
-    net::{Shutdown, SocketAddr, TcpStream},
+    net::{Ipv4Addr, Shutdown, SocketAddr, TcpStream},
     os::{
         fd::{AsFd, BorrowedFd},
         unix::net::UnixStream,
@@ -15,6 +15,8 @@ use std::{
     time::Duration,
 };
 
+use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
+
 /// The default timeout for any wait in a test.
 pub const DEADLINE: Duration = Duration::from_secs(20);
 
@@ -22,8 +24,13 @@ pub const DEADLINE: Duration = Duration::from_secs(20);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Address {
     Tcp(SocketAddr),
+    /// Its clients connect from [`OTHER_PEER`].
+    TcpFromOtherPeer(SocketAddr),
     Unix(PathBuf),
 }
+
+/// A peer that oncegate treats like one on a private network, and not as local like `127.0.0.1`.
+pub const OTHER_PEER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 6);
 
 impl Address {
     pub fn connect(&self) -> io::Result<Socket> {
@@ -32,6 +39,17 @@ impl Address {
                 let stream = TcpStream::connect_timeout(address, DEADLINE)?;
                 stream.set_nodelay(true)?;
                 Socket::Tcp(stream)
+            }
+            Self::TcpFromOtherPeer(address) => {
+                let socket = socket_with(
+                    AddressFamily::INET,
+                    SocketType::STREAM,
+                    SocketFlags::CLOEXEC,
+                    None,
+                )?;
+                rustix::net::bind(&socket, &SocketAddr::from((OTHER_PEER, 0)))?;
+                rustix::net::connect(&socket, address)?;
+                Socket::Tcp(socket.into())
             }
             Self::Unix(path) => Socket::Unix(UnixStream::connect(path)?),
         };
@@ -42,7 +60,7 @@ impl Address {
     /// Returns the TCP address. Panics for a Unix socket.
     pub fn tcp(&self) -> SocketAddr {
         match self {
-            Self::Tcp(address) => *address,
+            Self::Tcp(address) | Self::TcpFromOtherPeer(address) => *address,
             Self::Unix(path) => panic!("{} is a unix socket", path.display()),
         }
     }

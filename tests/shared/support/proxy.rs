@@ -351,6 +351,12 @@ impl Proxy {
         &self.address
     }
 
+    /// Makes the test's clients connect from [`OTHER_PEER`](crate::http1::OTHER_PEER).
+    pub fn with_other_peer(mut self) -> Self {
+        self.address = Address::TcpFromOtherPeer(self.address.tcp());
+        self
+    }
+
     pub fn admin(&self) -> &Address {
         &self.admin
     }

@@ -275,7 +275,9 @@ impl Upstream {
     /// Returns the value for `upstream.url`.
     pub fn url(&self) -> String {
         match &self.address {
-            Address::Tcp(address) => format!("http://{address}"),
+            Address::Tcp(address) | Address::TcpFromOtherPeer(address) => {
+                format!("http://{address}")
+            }
             Address::Unix(path) => format!("unix:{}", path.display()),
         }
     }

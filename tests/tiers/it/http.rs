@@ -10,6 +10,7 @@ mod headers;
 mod key_forwarding;
 mod limits;
 mod lingering_close;
+mod local_peer;
 mod logged_causes;
 mod problem_details;
 mod routing;

@@ -9,7 +9,7 @@ use super::{
     coverage::Hash,
     digest::Digest,
     header_names::{digest_of_lists, is_common},
-    header_values::{certificate_identity, session_cookies},
+    header_values::{certificate_identity, compared_values, session_cookies},
     key::IdempotencyKey,
     keyring::HashKey,
     other_headers::{DOMAIN, HeaderHash, OtherHeaders},
@@ -33,6 +33,8 @@ pub struct IdentifiedRequest<'a> {
     /// The ID of its record.
     pub id: RecordId,
     pub(crate) hash_key: &'a HashKey,
+    /// See [`Self::with_local_hosts`].
+    pub(super) local_hosts: Option<&'a HeaderMap>,
     /// Who else could have that record.
     pub(super) sharing: Sharing,
     /// Whether another guest could, also where `sharing` does not show that.
@@ -70,8 +72,20 @@ impl<'a> IdentifiedRequest<'a> {
             caller,
             id: RecordId::derive(namespace, caller, key).keyed(hash_key),
             hash_key,
+            local_hosts: None,
             sharing,
             is_guest,
+        }
+    }
+
+    /// Adds the `Forwarded` and `X-Forwarded-Host` of an untrusted peer on the same host. The
+    /// upstream gets them, and may choose a tenant by them. Older instances drop them, so they are
+    /// kept apart from `headers`, and enter only the sender hash.
+    #[must_use]
+    pub fn with_local_hosts(self, local_hosts: Option<&'a HeaderMap>) -> Self {
+        Self {
+            local_hosts,
+            ..self
         }
     }
 
@@ -96,6 +110,12 @@ impl<'a> IdentifiedRequest<'a> {
             let hashes = self.coverage(name).unwrap_or_default();
             entries.extend(hashes.into_iter().map(|hash| (name, hash)));
         }
+        if let Some(hosts) = self.local_hosts {
+            let names = hosts
+                .keys()
+                .filter(|name| self.compares_local_host(hosts, name));
+            entries.extend(names.map(|name| (name, Hash::Sender)));
+        }
         entries.sort_unstable_by_key(|(name, _)| name.as_str());
         Selection {
             request: self,
@@ -111,6 +131,9 @@ impl<'a> IdentifiedRequest<'a> {
         let values: Vec<&[u8]> = match name.as_str() {
             "cookie" if hash == Hash::Sender => self.sender_cookies().concat(),
             "cookie" => session_cookies(self.headers).concat(),
+            "forwarded" | "x-forwarded-host" if let Some(hosts) = self.local_hosts => {
+                compared_values(&self.policy.scope, hosts, name)
+            }
             "x-forwarded-client-cert" => lines.flat_map(certificate_identity).collect(),
             _ => lines.collect(),
         };
@@ -191,7 +214,7 @@ impl<'a> Selection<'a> {
         Some(hashes)
     }
 
-    /// Returns the sender hash, or `None` on a webhook route.
+    /// Returns the sender hash, or `None` for a webhook of which it covers nothing.
     pub(crate) fn sender(&self) -> Option<HeaderHash> {
         let IdentifiedRequest {
             policy,
@@ -199,7 +222,7 @@ impl<'a> Selection<'a> {
             hash_key,
             ..
         } = self.request;
-        if policy.outcome.is_webhook() {
+        if policy.outcome.is_webhook() && !self.has(Hash::Sender) {
             return None;
         }
 

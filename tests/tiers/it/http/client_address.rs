@@ -3,13 +3,14 @@
 use crate::support::{
     client::Req,
     h2_client::H2Client,
+    http1::Address,
     probe::{by_method, lose_response, with_probe},
     proxy::Proxy,
     upstream::{Request, Upstream},
 };
 
 const PLACEHOLDER: &str = "192.88.99.0";
-const TRUST_LOOPBACK: &str = "trusted_proxies = ['127.0.0.1']";
+const TRUST_LOOPBACK: &str = "trusted_proxies = ['127.0.0.0/8']";
 
 /// Adds the headers of a proxy that gives its client's address in every way.
 fn proxied(request: Req) -> Req {
@@ -30,12 +31,12 @@ fn assert_placeholder(received: &Request, forwarded: &str) {
     assert_eq!(received.headers("forwarded"), [forwarded]);
 }
 
-const FORWARDED: &str = "for=192.88.99.0;host=api.test;proto=http";
+const FORWARDED: &str = "for=192.88.99.0;host=api.test;proto=https";
 
 #[test]
-fn any_forwarding_header_from_an_untrusted_local_peer_causes_the_placeholder() {
+fn any_forwarding_header_from_an_untrusted_private_peer_causes_the_placeholder() {
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).start();
+    let proxy = Proxy::builder(&upstream).start().with_other_peer();
 
     for (name, value) in [
         ("X-Forwarded-For", "203.0.113.7"),
@@ -43,7 +44,7 @@ fn any_forwarding_header_from_an_untrusted_local_peer_causes_the_placeholder() {
         ("X-Forwarded-Proto", "https"),
         ("X-Forwarded-Host", "shop.test"),
         ("X-Real-IP", "203.0.113.7"),
-        ("Forwarded", "for=203.0.113.7"),
+        ("Forwarded", "for=203.0.113.7;proto=https"),
     ] {
         let request = Req::get("/").header(name, value);
 
@@ -67,7 +68,7 @@ fn any_forwarding_header_from_an_untrusted_local_peer_causes_the_placeholder() {
 #[test]
 fn direct_client_keeps_its_address() {
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).start();
+    let proxy = Proxy::builder(&upstream).start().with_other_peer();
 
     // Each request is judged by itself, even on one connection.
     let mut client = proxy.connect();
@@ -75,13 +76,13 @@ fn direct_client_keeps_its_address() {
     client.expect_usable(&Req::get("/"));
 
     let received = upstream.last_request();
-    assert_eq!(received.headers("x-forwarded-for"), ["127.0.0.1"]);
+    assert_eq!(received.headers("x-forwarded-for"), ["127.0.0.6"]);
 }
 
 #[test]
 fn placeholder_is_repeated_for_each_entry_up_to_a_limit() {
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).start();
+    let proxy = Proxy::builder(&upstream).start().with_other_peer();
 
     let long_line = "a,".repeat(10_000);
     for (second_line, entries) in [(" , ", 1), ("10.0.0.2,unknown", 3), (&long_line, 16)] {
@@ -104,11 +105,12 @@ fn placeholder_is_written_in_every_style() {
         ("x-forwarded", FORWARDED, false),
         ("forwarded", FORWARDED, true),
         ("both", FORWARDED, true),
-        ("none", "for=192.88.99.0", false),
+        ("none", "for=192.88.99.0;proto=https", false),
     ] {
         let proxy = Proxy::builder(&upstream)
             .set("upstream", &format!("forwarded = '{style}'"))
-            .start();
+            .start()
+            .with_other_peer();
 
         proxy.send(&proxied(Req::get("/")));
         assert_placeholder(&upstream.last_request(), forwarded);
@@ -130,7 +132,8 @@ fn placeholder_is_written_in_every_mode_and_for_http2() {
     for mode in ["enforce", "shadow", "off"] {
         let proxy = Proxy::builder(&upstream)
             .defaults(&format!("mode = '{mode}'"))
-            .start();
+            .start()
+            .with_other_peer();
 
         proxy.send(&proxied(Req::pay(mode)));
         assert_placeholder(&upstream.last_request(), FORWARDED);
@@ -152,7 +155,8 @@ fn lookups_and_probes_carry_the_placeholder() {
         .defaults("scope = ['forward-auth']")
         .defaults("forward_auth = { request = 'GET /me', identity = 'json:/id' }")
         .defaults("replay.authorize = 'GET /allowed'")
-        .start();
+        .start()
+        .with_other_peer();
 
     let request = proxied(Req::pay("k1"));
     proxy
@@ -177,7 +181,7 @@ fn placeholder_is_not_part_of_the_caller() {
     let builder = Proxy::builder(&upstream);
 
     // The upstream gets a `Forwarded` with a host, which the caller tag must not cover.
-    let proxy = builder.start();
+    let proxy = builder.start().with_other_peer();
     proxy.send(&Req::pay("k1")).assert_executed(201);
     proxy.send(&proxied(Req::pay("k1"))).assert_replayed(201);
 
@@ -201,7 +205,7 @@ fn placeholder_is_not_part_of_the_caller() {
 fn excluding_the_forwarded_host_keeps_older_retries_when_the_proxy_is_listed() {
     let upstream = Upstream::payments();
     let builder = Proxy::builder(&upstream);
-    let proxy = builder.start();
+    let proxy = builder.start().with_other_peer();
     let payment = proxied(Req::pay("k1")).header("X-Forwarded-Host", "shop.test");
     proxy.send(&payment).assert_executed(201);
 
@@ -219,10 +223,10 @@ fn excluding_the_forwarded_host_keeps_older_retries_when_the_proxy_is_listed() {
 
 #[test]
 fn log_and_report_name_the_untrusted_proxy() {
-    const FINDING: &str = "127.0.0.1 sent forwarding headers but is not trusted";
+    const FINDING: &str = "127.0.0.6 sent forwarding headers but is not trusted";
     let upstream = Upstream::payments();
     let builder = Proxy::builder(&upstream);
-    let proxy = builder.start();
+    let proxy = builder.start().with_other_peer();
 
     proxy.send(&Req::get("/"));
     assert!(!proxy.report(&[]).stdout.contains(FINDING));
@@ -232,12 +236,12 @@ fn log_and_report_name_the_untrusted_proxy() {
         event.to_string().contains("executed")
     });
     assert!(
-        line.to_string().contains(r#""client":"127.0.0.1""#),
+        line.to_string().contains(r#""client":"127.0.0.6""#),
         "{line}"
     );
 
     let report = proxy.report(&[]).stdout;
-    for text in [FINDING, PLACEHOLDER, "server.trusted_proxies"] {
+    for text in [FINDING, PLACEHOLDER, "trusted_proxies = ['127.0.0.6/32']"] {
         assert!(report.contains(text), "{report}");
     }
     proxy.expect_no_problem();
@@ -249,7 +253,72 @@ fn log_and_report_name_the_untrusted_proxy() {
 }
 
 #[test]
-fn connection_does_not_remove_a_trusted_peers_forwarding_headers() {
+fn check_fails_while_most_requests_come_through_an_untrusted_proxy() {
+    let upstream = Upstream::payments();
+    let builder = Proxy::builder(&upstream).defaults("mode = 'shadow'");
+    let proxy = builder
+        .clone()
+        .set("server", "trusted_proxies = ['10.0.0.0/8']")
+        .start();
+    let balancer = Address::TcpFromOtherPeer(proxy.address().tcp());
+    let send = |count, address| {
+        for _ in 0..count {
+            proxied(Req::get("/")).send(address);
+        }
+    };
+
+    send(1, &balancer);
+    proxy.expect_no_problem();
+    send(10, proxy.address());
+    send(9, &balancer);
+    proxy.expect_no_problem();
+
+    send(1, &balancer);
+    let output = proxy.report(&["--check"]);
+    assert_eq!(output.code, 1, "{}", output.stdout);
+
+    let text = Vec::from_iter(output.stdout.split_whitespace()).join(" ");
+    let line = text.split('`').find(|part| part.starts_with("trusted_"));
+    assert_eq!(
+        line,
+        Some("trusted_proxies = ['10.0.0.0/8', '127.0.0.6/32']")
+    );
+
+    proxy.reload(&builder.set("server", line.unwrap())).unwrap();
+    proxy.expect_no_problem();
+}
+
+#[test]
+fn untrusted_proxy_keeps_only_its_claim_of_https() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream)
+        .set("upstream", "forwarded = 'both'")
+        .start()
+        .with_other_peer();
+
+    for (name, value, scheme) in [
+        ("X-Forwarded-Proto", "https", "https"),
+        ("X-Forwarded-Proto", "HTTPS, http", "https"),
+        ("X-Forwarded-Proto", "http", "http"),
+        ("X-Forwarded-Proto", "https://evil.test/#", "http"),
+        ("Forwarded", "for=203.0.113.7; Proto=\"https\"", "https"),
+        ("Forwarded", "proto=http, proto=https", "http"),
+        ("Forwarded", "host=https", "http"),
+        ("X-Forwarded-For", "203.0.113.7", "http"),
+    ] {
+        proxy.send(&Req::get("/").header(name, value));
+
+        let received = upstream.last_request();
+        assert_eq!(received.headers("x-forwarded-proto"), [scheme], "{value}");
+        assert_eq!(
+            received.headers("forwarded"),
+            [format!("for={PLACEHOLDER};host=api.test;proto={scheme}")]
+        );
+    }
+}
+
+#[test]
+fn connection_does_not_remove_a_trusted_or_local_peers_forwarding_headers() {
     let kept = [
         ("X-Forwarded-For", "203.0.113.7"),
         ("X-Forwarded-Proto", "https"),
@@ -273,7 +342,7 @@ fn connection_does_not_remove_a_trusted_peers_forwarding_headers() {
     let sockets = tempfile::tempdir().unwrap();
     let on_socket = format!("listen = 'unix:{}/proxy.sock'", sockets.path().display());
 
-    for setting in [TRUST_LOOPBACK, &on_socket] {
+    for setting in [TRUST_LOOPBACK, "trusted_proxies = []", &on_socket] {
         let proxy = Proxy::builder(&upstream).set("server", setting).start();
         proxy.send(&request);
 
@@ -292,7 +361,8 @@ fn listing_a_forwarding_header_in_connection_does_not_change_the_record() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream)
         .set("server", TRUST_LOOPBACK)
-        .start();
+        .start()
+        .with_other_peer();
 
     let payment = proxied(Req::pay("k1"));
     let listing = |name| payment.clone().header("Connection", name);

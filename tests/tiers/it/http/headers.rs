@@ -396,6 +396,7 @@ fn request_trailers_never_become_headers_key_or_caller() {
 #[test]
 fn forwarding_headers_from_untrusted_peer_are_replaced() {
     let (upstream, proxy) = start();
+    let proxy = proxy.with_other_peer();
 
     let request = Req::get("/")
         .header("Forwarded", "for=6.6.6.6")
@@ -409,7 +410,7 @@ fn forwarding_headers_from_untrusted_peer_are_replaced() {
     let received = upstream.last_request();
     assert_eq!(received.headers("x-forwarded-for"), ["192.88.99.0"]);
     assert_eq!(received.headers("x-forwarded-host"), ["api.test"]);
-    assert_eq!(received.headers("x-forwarded-proto"), ["http"]);
+    assert_eq!(received.headers("x-forwarded-proto"), ["https"]);
 
     let raw = String::from_utf8_lossy(&received.head.raw).into_owned();
     assert!(
@@ -452,31 +453,32 @@ fn first_dropped_forwarding_header_logs_the_setting_that_keeps_it() {
     let proxy = builder
         .clone()
         .set("server", "trusted_proxies = [\"10.0.0.0/8\"]")
-        .start();
+        .start()
+        .with_other_peer();
     proxy.send(&Req::get("/").header("X_Forwarded_For", "6.6.6.6"));
-    let request = Req::pay("k").header("X-Forwarded-Proto", "https");
+    let request = Req::pay("k").header("X-Forwarded-For", "9.9.9.9");
     for _ in 0..2 {
         proxy.send(&request);
         assert_eq!(
-            upstream.last_request().headers("x-forwarded-proto"),
-            ["http"]
+            upstream.last_request().headers("x-forwarded-for"),
+            ["192.88.99.0"]
         );
     }
     let warning = proxy
         .wait_log("the warning", |event| event.to_string().contains(WARNING))
         .to_string();
     assert!(
-        warning.contains(r#""peer":"127.0.0.1""#) && warning.contains("x-forwarded-proto"),
+        warning.contains(r#""peer":"127.0.0.6""#) && warning.contains("x-forwarded-for"),
         "{warning}"
     );
     let line = warning.split('`').nth(1).unwrap();
-    assert_eq!(line, "trusted_proxies = ['10.0.0.0/8', '127.0.0.1/32']");
+    assert_eq!(line, "trusted_proxies = ['10.0.0.0/8', '127.0.0.6/32']");
 
     proxy.reload(&builder.set("server", line)).unwrap();
     proxy.send(&request);
     assert_eq!(
-        upstream.last_request().headers("x-forwarded-proto"),
-        ["https"]
+        upstream.last_request().headers("x-forwarded-for"),
+        ["9.9.9.9"]
     );
     assert_eq!(proxy.log_count(WARNING), 1);
 }
@@ -484,7 +486,7 @@ fn first_dropped_forwarding_header_logs_the_setting_that_keeps_it() {
 #[test]
 fn trusted_proxies_can_be_set_by_flag_and_variable() {
     let upstream = Upstream::payments();
-    let (url, networks) = (upstream.url(), "10.0.0.0/8,127.0.0.1");
+    let (url, networks) = (upstream.url(), "10.0.0.0/8,127.0.0.6");
     let builder = Proxy::builder(&upstream);
 
     builder.write();
@@ -505,20 +507,21 @@ fn trusted_proxies_can_be_set_by_flag_and_variable() {
                 &builder,
                 &[&flags[..], &["--trusted-proxies", networks]].concat(),
             ),
-            "https",
+            "9.9.9.9",
         ),
         (
             Proxy::spawn_with(
                 &builder.clone().env("ONCEGATE_TRUSTED_PROXIES", networks),
                 &["run"],
             ),
-            "https",
+            "9.9.9.9",
         ),
-        (Proxy::spawn_with(&builder, &["run"]), "http"),
+        (Proxy::spawn_with(&builder, &["run"]), "192.88.99.0"),
     ] {
-        proxy.send(&Req::get("/").header("X-Forwarded-Proto", "https"));
+        let proxy = proxy.with_other_peer();
+        proxy.send(&Req::get("/").header("X-Forwarded-For", "9.9.9.9"));
         assert_eq!(
-            upstream.last_request().headers("x-forwarded-proto"),
+            upstream.last_request().headers("x-forwarded-for"),
             [expected]
         );
     }
@@ -538,7 +541,8 @@ fn forwarding_header_style_is_configurable() {
     ] {
         let proxy = Proxy::builder(&upstream)
             .set("upstream", &format!("forwarded = {style:?}"))
-            .start();
+            .start()
+            .with_other_peer();
 
         proxy.send(&Req::get("/"));
         let received = upstream.last_request();
@@ -555,7 +559,7 @@ fn forwarding_header_style_is_configurable() {
         if forwarded {
             let value = received.header("forwarded").unwrap().to_ascii_lowercase();
             assert!(
-                value.contains("for=127.0.0.1")
+                value.contains("for=127.0.0.6")
                     && value.contains("host=api.test")
                     && value.contains("proto=http"),
                 "{value}"

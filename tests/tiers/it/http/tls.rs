@@ -39,13 +39,7 @@ fn http_1_and_h2_are_served_and_forwarded_as_https() {
 
         let received = upstream.last_request();
         assert_eq!(received.header("x-forwarded-proto"), Some("https"));
-        assert!(
-            received
-                .header("forwarded")
-                .unwrap()
-                .ends_with(";proto=https"),
-            "{received:?}"
-        );
+        assert_eq!(received.header("forwarded"), Some("proto=https"));
     }
 
     let mut h2 = H2Client::connect_tls(proxy.address(), &client);

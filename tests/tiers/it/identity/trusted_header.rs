@@ -99,7 +99,8 @@ fn forwarding_header_in_scope_still_reveals_an_untrusted_proxy() {
     let upstream = Upstream::payments();
     let proxy = proxy_builder(&upstream, false)
         .defaults("scope = ['trusted-header:X-Real-IP']")
-        .start();
+        .start()
+        .with_other_peer();
 
     proxy.send(&Req::get("/").header("X-Real-IP", "203.0.113.7"));
 

@@ -376,6 +376,7 @@ fn url_override_headers_do_not_affect_routing() {
     }
 
     // `X-Forwarded-*` headers from an untrusted peer are removed.
+    let proxy = proxy.with_other_peer();
     for name in [
         "X-Forwarded-Path",
         "X-Forwarded-Prefix",

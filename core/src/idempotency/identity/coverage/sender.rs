@@ -2,13 +2,13 @@
 //! has. It is separate, because an older instance computes the other hashes without these headers,
 //! and would then refuse an identical retry.
 
-use http::{HeaderName, header};
+use http::{HeaderMap, HeaderName, header};
 
 use super::Hash;
 use crate::idempotency::identity::{
     caller::{Role, Sharing, is_jwt_or_signature, is_replaced_by_verified_id},
     header_names::{CallerKind, Kind, Name},
-    header_values::{is_test_credential, sender_cookies},
+    header_values::{compared_values, is_test_credential, sender_cookies},
     request::IdentifiedRequest,
 };
 
@@ -56,6 +56,14 @@ impl<'a> IdentifiedRequest<'a> {
         let is_for_testing =
             is_credential && values.any(|value| is_test_credential(value.as_bytes()));
         is_for_testing.then_some(Hash::TestMode)
+    }
+
+    /// Returns whether the sender hash covers `name`, one of the request's local `hosts`. It does
+    /// wherever the caller tag covers the host of a trusted peer, so also for a webhook.
+    pub(crate) fn compares_local_host(&self, hosts: &HeaderMap, name: &HeaderName) -> bool {
+        let scope = &self.policy.scope;
+        !scope.caller_headers.exclude.contains(name)
+            && !compared_values(scope, hosts, name).is_empty()
     }
 
     /// Returns the name and value of each cookie that the sender hash covers, sorted.

@@ -151,7 +151,8 @@ fn probe_carries_only_credentials_and_forwarding_headers() {
              scope = [\"cookie:sid\", \"header:X-Tenant\"]",
         )
         .route("name = \"all\"\npath = \"/all\"\nscope = []")
-        .start();
+        .start()
+        .with_other_peer();
 
     let with_extra_headers = |request: Req| {
         request
