@@ -36,6 +36,7 @@ const TABLE: &[Row] = &[
     (Kind::Ignored,        Place::Alias,       IGNORED_NAMES,         Always),
     (Kind::Ignored,        Place::Start,       IGNORED_PREFIXES,      Always),
     (Kind::Ignored,        Place::Letters,     IGNORED_WORDS,         Always),
+    (Kind::Ignored,        Place::LastWords,   IGNORED_ENDINGS,       Always),
     // `*` forbids overwriting (RFC 9110 §13.1.2), and never comes from a browser's cache.
     (Kind::Ignored,        Place::Alias,       &["if-none-match"],    Without(&["*"])),
     // A browser asks for the rest of a page that was cut off. An API may paginate by `Range` alone.
@@ -51,7 +52,7 @@ const TABLE: &[Row] = &[
     (Kind::Validation,     Place::Letters,     &["validateonly"],     Without(&["false"])),
     (Kind::Validation,     Place::Alias,       &["prefer"],           With(&["tx=rollback"])),
     (Kind::Signature,      Place::LastLetters, CREDENTIAL_WORDS,      Always),
-    (Kind::Signature,      Place::Ending,      &["sig", "sign"],      Always),
+    (Kind::Signature,      Place::LastWords,   &["sig", "sign"],      Always),
 ];
 
 type Row = (Kind, Place, &'static [&'static str], Condition);
@@ -251,10 +252,13 @@ const IGNORED_PREFIXES: &[&str] = &[
 #[rustfmt::skip]
 const IGNORED_WORDS: &[&str] = &[
     "antiforgery", "attempt", "captcha", "clientip", "clientport", "connectingip", "correlation",
-    "csrf", "forwardedfor", "loguuid", "nonce", "proxyauthorization", "realport", "requestid",
+    "csrf", "forwardedfor", "nonce", "proxyauthorization", "realport", "requestid",
     "requesttoken", "requestuuid", "requestverification", "retry", "spanid", "timestamp", "trace",
     "turnstile", "xsrf",
 ];
+
+/// These are whole words, because `X-Catalog-UUID` tells operations apart.
+const IGNORED_ENDINGS: &[&str] = &["log-uuid", "loguuid"];
 
 /// The first has the host name that the client used, and the others its own ID of the operation.
 const NEVER_IGNORED: &[&str] = &["cdn-host", "paypal-request-id", "repeatability-request-id"];
@@ -265,7 +269,8 @@ const USER_ENDINGS: &[&str] = &[
     "member-id", "msisdn", "x-uid",
 ];
 
-const STABLE_USER_ENDINGS: &[&str] = &["email", "login", "member", "member-id", "x-uid"];
+const STABLE_USER_ENDINGS: &[&str] =
+    &["email", "login", "member", "member-id", "memberid", "x-uid"];
 
 const CERTIFICATE_WORDS: &[&str] = &["clientcert", "subjectdn", "viewercert"];
 
@@ -584,7 +589,7 @@ mod tests {
     fn digest_changes_only_with_the_lists() {
         assert_eq!(
             hex::encode(&digest_of_lists().finish()[..8]),
-            "a1dd164fb201f7f6"
+            "320e8ff776481223"
         );
     }
 
@@ -599,7 +604,7 @@ mod tests {
             (Kind::User, "x_member_id", "x-remember"),
             (Kind::User, "login", "x-login-a"),
             (Kind::Signature, &too_long[..too_long.len() - 1], &too_long),
-            (Kind::Signature, "x-sig-id", "x-sig-a"),
+            (Kind::Credential, "x-sig-id", "x-sig-a"),
         ] {
             assert!(Name::new(matching).is(kind), "{matching}");
             assert!(!Name::new(other).is(kind), "{other}");

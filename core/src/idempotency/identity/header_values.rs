@@ -88,6 +88,13 @@ pub(super) fn is_test_credential(value: &[u8]) -> bool {
     has_marker(scheme) || has_marker(credential)
 }
 
+/// Returns a path that a proxy has rewritten, without its query and a trailing slash. The
+/// fingerprint decides whether a retry may change those.
+pub(super) fn original_path(target: &[u8]) -> &[u8] {
+    let path = &target[..memchr::memchr(b'?', target).unwrap_or(target.len())];
+    path.strip_suffix(b"/").unwrap_or(path)
+}
+
 /// Returns the parts of Envoy's `X-Forwarded-Client-Cert` that identify the client.
 ///
 /// In a service mesh, each pod has its own certificate, and a retry may pass through another pod.

@@ -8,8 +8,8 @@ use super::{
     caller::{Caller, CallerTag, RecordId, Sharing},
     coverage::Hash,
     digest::Digest,
-    header_names::{digest_of_lists, is_common},
-    header_values::{certificate_identity, compared_values, session_cookies},
+    header_names::{Kind, Name, digest_of_lists, is_common},
+    header_values::{certificate_identity, compared_values, original_path, session_cookies},
     key::IdempotencyKey,
     keyring::HashKey,
     other_headers::{DOMAIN, HeaderHash, OtherHeaders},
@@ -135,6 +135,7 @@ impl<'a> IdentifiedRequest<'a> {
                 compared_values(&self.policy.scope, hosts, name)
             }
             "x-forwarded-client-cert" => lines.flat_map(certificate_identity).collect(),
+            _ if Name::new(name).is(Kind::OriginalPath) => lines.map(original_path).collect(),
             _ => lines.collect(),
         };
 

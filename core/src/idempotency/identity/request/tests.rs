@@ -104,6 +104,7 @@ fn without_a_key_every_header_counts_unless_it_is_ignored() {
         "x-idempotency-key",
         "x-mandate",
         "x-delivery-date",
+        "x-catalog-uuid",
         "x-up-validate",
         "x-retry-dry-run",
         "x-member-id",
@@ -129,6 +130,7 @@ fn without_a_key_every_header_counts_unless_it_is_ignored() {
         "x_real_ip",
         "traceparent",
         "x_request_id",
+        "x-nws-log-uuid",
         "requestverificationtoken",
         // The caller tag covers these two.
         "x-tenant-id",

@@ -73,7 +73,14 @@ fn guest_beside_a_tenant_must_repeat_credentials_and_sessions() {
 fn stable_user_header_is_compared_with_any_scope_and_key() {
     let sender = Sender::with_key(UUID).looked_up_as("7");
 
-    for name in ["x-email", "login", "x-member", "x_member_id", "x-uid"] {
+    for name in [
+        "x-email",
+        "login",
+        "x-member",
+        "x_member_id",
+        "x-memberid",
+        "x-uid",
+    ] {
         assert_eq!(sender.retry_with(&[], name, ["1", "2"]), USER, "{name}");
         assert_eq!(sender.retry(&[(name, "1")], &[]), USER, "{name}");
         assert_eq!(sender.retry(&[], &[(name, "1")]), None, "{name}");
@@ -139,6 +146,7 @@ fn unverified_credential_is_compared_only_without_a_key() {
         let sender = Sender::without_key().trusting(names);
         for (name, values, expected) in [
             ("x-object-key", ["a", "b"], USER),
+            ("x-design-id", ["a", "b"], USER),
             ("authorization", ["a", "b"], None),
             ("x-token", JWTS, None),
             ("x-token", [&signatures[0], &signatures[1]], None),
@@ -163,6 +171,10 @@ fn original_path_is_compared_and_never_makes_another_operation() {
         for name in ["x-forwarded-prefix", "x-envoy-original-path"] {
             assert_eq!(sender.retry_with(&[], name, ["/a", "/b"]), USER, "{name}");
             assert_eq!(sender.retry_with(&[], name, ["/a", "/a"]), None, "{name}");
+
+            // The fingerprint ignores a trailing slash, and may ignore a query parameter.
+            let same_path = ["/a/pay/?try=1", "/a/pay?try=2"];
+            assert_eq!(sender.retry_with(&[], name, same_path), None, "{name}");
         }
     }
 
