@@ -230,13 +230,13 @@ fn decode_base64(text: &str) -> Option<Vec<u8>> {
     const LENIENT: GeneralPurpose = GeneralPurpose::new(
         &alphabet::URL_SAFE,
         GeneralPurposeConfig::new()
-            .with_decode_padding_mode(DecodePaddingMode::Indifferent)
+            .with_decode_padding_mode(DecodePaddingMode::RequireNone)
             .with_decode_allow_trailing_bits(true),
     );
 
     let one_line: String = text.split_ascii_whitespace().collect();
     let url_safe = one_line.replace('+', "-").replace('/', "_");
-    LENIENT.decode(url_safe).ok()
+    LENIENT.decode(url_safe.trim_end_matches('=')).ok()
 }
 
 #[cfg(test)]

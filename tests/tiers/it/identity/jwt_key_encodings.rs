@@ -63,6 +63,7 @@ fn keys_may_use_any_form_of_base64() {
     for (signer, members) in &keys {
         assert_key_works(signer, members, |bytes| URL_SAFE.encode(bytes));
         assert_key_works(signer, members, |bytes| STANDARD_NO_PAD.encode(bytes));
+        assert_key_works(signer, members, |bytes| URL_SAFE.encode(bytes) + "==");
         // MIME's Base64 has 57 bytes in a line.
         assert_key_works(signer, members, |bytes| {
             let lines = bytes.chunks(57).map(|line| STANDARD.encode(line) + "\r\n");
