@@ -140,16 +140,16 @@ pub(super) fn unreadable_request(policy: &Policy, error: KeyError) -> Option<Str
 
 pub(super) fn key_invalid(policy: &Policy, error: KeyError) -> String {
     let location = key_location(policy);
-    if error == KeyError::Pattern
-        && let Some(pattern) = &policy.key.pattern
-    {
-        return format!(
-            "The {location} is invalid: {error}, which is `{}`.",
-            pattern.source()
-        );
-    }
+    let pattern = match &policy.key.pattern {
+        Some(pattern) if error == KeyError::Pattern => format!(", which is `{}`", pattern.source()),
+        Some(_) | None => String::new(),
+    };
 
-    format!("The {location} is invalid: {error}.")
+    // The route's rules may have changed since the first attempt.
+    format!(
+        "The {location} is invalid: {error}{pattern}. If this request is a retry, an earlier \
+         attempt may have been executed, so check the result before using another key."
+    )
 }
 
 /// Describes how the route handles a retry after an unknown outcome.

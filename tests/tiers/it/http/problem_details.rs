@@ -360,6 +360,23 @@ fn refused_retry_is_told_that_an_earlier_attempt_may_have_been_executed() {
 }
 
 #[test]
+fn retry_whose_key_has_become_invalid_is_warned_against_another() {
+    let upstream = Upstream::payments();
+    let builder = Proxy::builder(&upstream);
+    let proxy = builder.start();
+    proxy.send(&Req::pay("transfer-1")).assert_executed(201);
+
+    proxy
+        .reload(&builder.defaults("key.pattern = '[0-9]+'"))
+        .unwrap();
+    let response = proxy.send(&Req::pay("transfer-1"));
+
+    response.assert_problem(400, "key-invalid", "not-executed");
+    let detail = detail_of(&response);
+    assert!(detail.contains("earlier attempt may have been"), "{detail}");
+}
+
+#[test]
 fn only_a_request_with_a_key_hears_of_one_on_a_route_that_takes_both() {
     let upstream = Upstream::start(Script::on_request(|exchange| {
         let is_logged_out = exchange.request.target == "/me?user=out";
