@@ -201,7 +201,7 @@ impl RecordSelector {
             return Ok(*record_id);
         }
         match last_error {
-            Some(reason) => Err(CliError::usage(reason)),
+            Some(reason) => Err(CliError::usage(settings.routes.expansions.conceal(&reason))),
             None => Err(CliError::usage("a route that is off creates no records")),
         }
     }

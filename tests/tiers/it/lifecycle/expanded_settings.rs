@@ -59,6 +59,8 @@ fn no_log_or_command_prints_an_expanded_value() {
     expect_concealed(&run(&config, &["doctor"]), lookup);
     expect_concealed(&run(&config, &["explain", "POST", &url]), lookup);
     expect_concealed(&proxy.report(&[]).stdout, "pay");
+    let show = ["keys", "show", "--key", "a b", "--route", "pay"];
+    expect_concealed(&run(&config, &show), "${file:secret}");
     let status = Req::get("/overview").auth(ADMIN_TOKEN).send(proxy.admin());
     expect_concealed(&status.text(), "/pay/${file:secret}");
 
