@@ -20,6 +20,7 @@ mod express;
 mod fastapi;
 mod give_up;
 mod gunicorn_asgi;
+mod local_proxy;
 mod matrix;
 mod mcp;
 mod orders;

@@ -23,10 +23,10 @@ use crate::{
 
 const GUIDE: &str = "docs/guides/reverse-proxies.md";
 
-const LOCAL_CLIENT: &str = "127.0.0.1";
+pub(crate) const LOCAL_CLIENT: &str = "127.0.0.1";
 
 /// [`ReverseProxy::nginx_for_local_clients`] refuses this address, as it would a public one.
-const STRANGER: &str = "127.0.0.2";
+pub(crate) const STRANGER: &str = "127.0.0.2";
 
 /// Returns a location that follows the systemd guide, for oncegate's socket in `dir`.
 pub(crate) fn socket_location(dir: &Path) -> String {
@@ -50,7 +50,7 @@ pub(crate) struct ReverseProxy {
 
 impl ReverseProxy {
     /// `configure` gets an empty directory and the address to listen on.
-    fn start(configure: impl FnOnce(&Path, SocketAddr) -> Command) -> Self {
+    pub(crate) fn start(configure: impl FnOnce(&Path, SocketAddr) -> Command) -> Self {
         let (dir, port) = (tempfile::tempdir().unwrap(), ReservedPort::new());
         let server = Server::start(
             configure(dir.path(), port.address).current_dir(dir.path()),
@@ -222,7 +222,7 @@ impl ReverseProxy {
     }
 }
 
-fn haproxy_command(dir: &Path, config: &str) -> Command {
+pub(crate) fn haproxy_command(dir: &Path, config: &str) -> Command {
     fs::write(dir.join("haproxy.cfg"), config).unwrap();
 
     let mut haproxy = tools::command("haproxy");
@@ -442,31 +442,39 @@ fn nginx_recipes_apply_access_rules_to_the_clients_address() {
 
 #[test]
 fn local_page_stays_closed_behind_an_nginx_that_is_not_listed() {
-    for name in ["X-Forwarded-For", "X-Real-IP"] {
+    // oncegate passes on the headers of 127.0.0.1, and hides the clients of any other address.
+    for (peer, name, is_passed_on) in [
+        ("127.0.0.1", "X-Forwarded-For", true),
+        ("127.0.0.1", "X-Real-IP", true),
+        ("127.0.0.6", "X-Forwarded-For", false),
+        ("127.0.0.6", "X-Real-IP", false),
+    ] {
         let application = application();
         let api = ReverseProxy::nginx_for_local_clients(&application, name);
         let proxy = api.oncegate().start();
         let front = ReverseProxy::nginx_location(&format!(
             "location / {{
                 proxy_pass http://{};
+                proxy_bind {peer};
                 proxy_set_header {name} $remote_addr;
             }}",
             proxy.address().tcp()
         ));
 
-        assert_eq!(front.status_for(STRANGER, &[]), "403", "{name}");
-        assert_eq!(front.status_for(LOCAL_CLIENT, &[]), "403", "{name}");
-        assert_eq!(application.requests().len(), 0);
+        let (status, served) = if is_passed_on { ("204", 1) } else { ("403", 0) };
+        assert_eq!(front.status_for(STRANGER, &[]), "403", "{peer} {name}");
+        assert_eq!(front.status_for(LOCAL_CLIENT, &[]), status, "{peer} {name}");
+        assert_eq!(application.requests().len(), served);
 
         let listed = proxy
             .config
             .clone()
-            .set("server", "trusted_proxies = ['127.0.0.1']");
+            .set("server", &format!("trusted_proxies = ['{peer}']"));
         proxy.reload(&listed).unwrap();
 
-        assert_eq!(front.status_for(STRANGER, &[]), "403", "{name}");
-        assert_eq!(front.status_for(LOCAL_CLIENT, &[]), "204", "{name}");
-        assert_eq!(application.requests().len(), 1);
+        assert_eq!(front.status_for(STRANGER, &[]), "403", "{peer} {name}");
+        assert_eq!(front.status_for(LOCAL_CLIENT, &[]), "204", "{peer} {name}");
+        assert_eq!(application.requests().len(), served + 1);
     }
 }
 
