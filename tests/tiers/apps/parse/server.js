@@ -4,6 +4,7 @@
 process.env.PARSE_SERVER_LOGS_FOLDER = "null";
 
 const { ParseServer } = require("parse-server");
+const { logger } = require("parse-server/lib/logger.js");
 const { APP_ID, JAVASCRIPT_KEY, MASTER_KEY } = require("./keys.js");
 
 const [port, databaseURI] = process.argv.slice(2);
@@ -33,6 +34,9 @@ function cloud(Parse) {
   });
 }
 
+// Before it applies `silent`, Parse Server warns about each of the many defaults that will change.
+logger.warn = () => {};
+
 ParseServer.startApp({
   appId: APP_ID,
   javascriptKey: JAVASCRIPT_KEY,
@@ -45,8 +49,4 @@ ParseServer.startApp({
   schema: { definitions: [payment] },
   cloud,
   silent: true,
-  // Without these three, Parse Server warns at each start that their defaults will change.
-  encodeParseObjectInCloudFunction: true,
-  enableInsecureAuthAdapters: false,
-  databaseOptions: { allowPublicExplain: false },
 });
