@@ -1,10 +1,6 @@
 //! Shared test harness: the oncegate process, scripted upstreams, raw HTTP clients, database
 //! servers and network fault injection.
 
-#![expect(
-    clippy::unwrap_used,
-    reason = "test helpers report failures by panicking"
-)]
 #![allow(
     missing_docs,
     reason = "a helper is documented where its name does not explain it"

@@ -7,11 +7,6 @@
 //! Redmine's web interface instead. [`visit`] follows one customer through five frameworks, and
 //! [`forms`] one whose pages send no key.
 
-#![expect(
-    clippy::unwrap_used,
-    reason = "test helpers report failures by panicking"
-)]
-
 use test_support as support;
 
 #[path = "../compat/server.rs"]

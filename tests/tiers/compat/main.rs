@@ -1,11 +1,6 @@
 //! Tests with real SDKs, a real application server and a real browser. Run them with
 //! `tests/run compat`.
 
-#![expect(
-    clippy::unwrap_used,
-    reason = "test helpers report failures by panicking"
-)]
-
 use test_support as support;
 
 mod apollo;

@@ -4,11 +4,6 @@
 //! These tests need Redis and a binary built with the `failpoints` feature. `tests/run` provides
 //! both.
 
-#![expect(
-    clippy::unwrap_used,
-    reason = "test helpers report failures by panicking"
-)]
-
 use test_support as support;
 
 /// Selects the stores on which this binary runs `each_store!` and `each_durable_store!` tests.

@@ -4,11 +4,6 @@
 //! The tests are black-box: they check responses, logs and metrics, and count executions at the
 //! upstream.
 
-#![expect(
-    clippy::unwrap_used,
-    reason = "test helpers report failures by panicking"
-)]
-
 use test_support as support;
 
 /// Selects the stores on which this binary runs `each_store!` and `each_durable_store!` tests.

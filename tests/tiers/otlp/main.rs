@@ -2,11 +2,6 @@
 //!
 //! These tests need a binary built with the `otlp` feature. `tests/run` builds one.
 
-#![expect(
-    clippy::unwrap_used,
-    reason = "test helpers report failures by panicking"
-)]
-
 use test_support as support;
 
 /// Selects the stores on which this binary runs `each_store!` and `each_durable_store!` tests.

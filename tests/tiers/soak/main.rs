@@ -3,11 +3,6 @@
 //!
 //! `tests/run soak` runs a short version, and `tests/tiers/soak/run` runs them at full scale.
 
-#![expect(
-    clippy::unwrap_used,
-    reason = "test helpers report failures by panicking"
-)]
-
 use test_support as support;
 
 mod checker_tests;

@@ -3,11 +3,6 @@
 //!
 //! `tests/run --install` installs the dependencies and runs these tests.
 
-#![expect(
-    clippy::unwrap_used,
-    reason = "test helpers report failures by panicking"
-)]
-
 use test_support as support;
 
 /// Selects the stores on which this binary runs `each_store!` and `each_durable_store!` tests.

@@ -211,7 +211,7 @@ fn is_wal_header_valid(header: &[u8; WAL_HEADER_LEN]) -> bool {
     let (words, _) = checksummed.as_chunks::<4>();
     let mut first: u32 = 0;
     let mut second: u32 = 0;
-    for pair in words.chunks_exact(2) {
+    for pair in words.as_chunks::<2>().0 {
         first = first
             .wrapping_add(decode_word(pair[0]))
             .wrapping_add(second);

@@ -24,7 +24,7 @@ fn expect_hidden(ca: &TestCa, command: &str, settings: &str, value: &str, secret
 
     let text = output.stdout + &output.stderr;
     assert!(output.code != 0 && !text.contains("invalid TOML"), "{text}");
-    for part in secret.as_bytes().chunks_exact(12) {
+    for part in secret.as_bytes().as_chunks::<12>().0 {
         let list = format!("{part:?}");
         for form in [part, list.trim_matches(['[', ']']).as_bytes()] {
             assert_eq!(find(text.as_bytes(), form), None, "{settings}: {text}");
