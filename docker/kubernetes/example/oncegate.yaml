@@ -18,10 +18,10 @@ spec:
             - { name: ONCEGATE_STORE, value: "redis://oncegate-redis:6379/0" }   # 4. Your store.
             - { name: ONCEGATE_LISTEN, value: "0.0.0.0:9181" }
             - { name: ONCEGATE_SHUTDOWN_DELAY, value: 10s }
-            # These are the private networks and loopback. If clients can reach the Service without your ingress, list
-            # only the ingress and loopback. Otherwise, those clients could forge the headers that oncegate trusts.
+            # These are the private networks. If clients can reach the Service without your ingress, list only the
+            # ingress. Otherwise, those clients could forge the headers that oncegate trusts.
             - name: ONCEGATE_TRUSTED_PROXIES
-              value: 10.0.0.0/8,100.64.0.0/10,172.16.0.0/12,192.168.0.0/16,127.0.0.1
+              value: 10.0.0.0/8,100.64.0.0/10,172.16.0.0/12,192.168.0.0/16
             - name: ONCEGATE_STORE_PASSWORD
               valueFrom: { secretKeyRef: { name: oncegate, key: store-password } }
             - name: ONCEGATE_ADMIN_TOKEN
