@@ -3,7 +3,15 @@
 
 use serde_json::json;
 
-use crate::support::{client::Req, jwt::hmac_token, proxy::ProxyBuilder};
+use crate::{
+    deployment::each_deployment,
+    support::{
+        backend::Backend,
+        client::Req,
+        jwt::hmac_token,
+        proxy::{ProxyBuilder, stop},
+    },
+};
 
 const JWT_SECRET: &str = "a-secret-of-sufficient-length-for-hs256";
 
@@ -109,4 +117,35 @@ pub(crate) fn requests() -> Vec<Req> {
 fn jwt(subject: &str) -> String {
     let claims = json!({ "sub": subject, "tenant_id": "5", "exp": 4_102_444_800_u64 });
     hmac_token(&json!({ "alg": "HS256" }), &claims, JWT_SECRET.as_bytes())
+}
+
+/// An older binary drops these headers, and this one compares them. They are not in [`CASES`],
+/// whose peer is listed.
+#[test]
+fn hosts_from_an_unlisted_local_peer_are_replayed() {
+    let request = Req::post("/default/hosts")
+        .auth("a")
+        .header("Forwarded", "for=192.0.2.1;host=shop.test;proto=https")
+        .header("X-Forwarded-Host", "shop.test");
+    let requests = [
+        request.clone().key("8e03978e-40d5-43e8-bc93-6894a57f9324"),
+        request.clone().key("order-1"),
+        request,
+    ];
+
+    each_deployment(Backend::embedded, "hold", |deployment| {
+        for (config, status) in [
+            (&deployment.first, "executed"),
+            (&deployment.second, "replayed"),
+            (&deployment.first, "replayed"),
+        ] {
+            let unlisted = "trusted_proxies = ['127.0.0.6/32']";
+            let proxy = config.clone().set("server", unlisted).start();
+            for request in &requests {
+                proxy.send(request).assert_marked(201, status);
+            }
+            stop(proxy);
+        }
+        assert_eq!(deployment.upstream.executions_total(), requests.len());
+    });
 }
