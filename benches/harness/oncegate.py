@@ -21,6 +21,8 @@ class Oncegate:
         self.port = free_port()
         self.admin_port = free_port()
         self.settings = settings | {
+            # A local client gets forwarding headers only if it is listed, and the other proxies add them too.
+            "server.trusted_proxies": ["127.0.0.1/32"],
             "server.listen": f"127.0.0.1:{self.port}",
             "admin.listen": f"127.0.0.1:{self.admin_port}",
             "admin.token": ADMIN_TOKEN,

@@ -21,7 +21,6 @@ RESPONSE_STATUS, RESPONSE_HEADERS, RESPONSE_BODY = read_message("response.http")
 # of a load balancer.
 WITH_LOOKUP = read_settings(BENCHES.parent / "src/cli/init/oncegate.toml") | {
     "defaults.mode": "enforce",
-    "server.trusted_proxies": ["127.0.0.1/32"],
 }
 
 # The default scope suits credentials that never change.

@@ -75,7 +75,7 @@ impl Runner<'_> {
         }
 
         format!(
-            "[server]\nlisten = \"127.0.0.1:0\"\n\
+            "[server]\nlisten = \"127.0.0.1:0\"\ntrusted_proxies = [\"127.0.0.1/32\"]\n\
              [admin]\nlisten = \"127.0.0.1:0\"\n\
              [upstream]\nurl = \"http://{}\"\n\
              [store]\nurl = \"{url}\"\ntimeout = \"30s\"\n\

@@ -61,7 +61,7 @@ FORMATS = {
 
 def settings_for(setting: str, field: str | None) -> dict[str, object]:
     """Returns the settings that take the token from `field`, or from its header if that is None."""
-    settings: dict[str, object] = {"server.trusted_proxies": ["127.0.0.1/32"], "defaults.key.uniqueness": "caller"}
+    settings: dict[str, object] = {"defaults.key.uniqueness": "caller"}
     if setting == "scope":
         return settings | {"defaults.scope": [field or "header:X-Token"]}
 
