@@ -116,14 +116,18 @@ fn add_lost_values(
         (loses_host, X_FORWARDED_HOST, "host", hop.authority),
         (loses_scheme, X_FORWARDED_PROTO, "proto", hop.scheme),
     ] {
-        if !is_lost || first_value(headers, &name, parameter).is_some() {
+        if !is_lost {
             continue;
         }
 
+        // An upstream may read only one style, so a value in another must not keep ours from it.
         if settings.forwarded.has_x_forwarded() {
+            if list(headers, name.clone()).next().is_some() {
+                continue;
+            }
             headers.try_insert(name, header_value(value.into())?)?;
         }
-        if settings.forwarded.has_forwarded() {
+        if settings.forwarded.has_forwarded() && first_parameter(headers, parameter).is_none() {
             add_to_last_element(headers, &format!("{parameter}={}", quote_if_needed(value)))?;
         }
     }
@@ -148,12 +152,8 @@ fn add_to_last_element(headers: &mut HeaderMap, pair: &str) -> Result<(), Rewrit
     Ok(())
 }
 
-/// Returns the first member of the header `name`, or else the first `parameter` in `Forwarded`.
-pub(super) fn first_value<'a>(
-    headers: &'a HeaderMap,
-    name: &HeaderName,
-    parameter: &str,
-) -> Option<&'a [u8]> {
+/// Returns the first value of `parameter` in `Forwarded`.
+pub(super) fn first_parameter<'a>(headers: &'a HeaderMap, parameter: &str) -> Option<&'a [u8]> {
     let value_of = |pair: &'a [u8]| {
         let (start, rest) = pair.trim_ascii().split_at_checked(parameter.len())?;
         let value = rest.strip_prefix(b"=")?;
@@ -165,9 +165,7 @@ pub(super) fn first_value<'a>(
 
     let elements = list(headers, header::FORWARDED);
     let mut pairs = elements.flat_map(|element| element.split(|&byte| byte == b';'));
-    list(headers, name.clone())
-        .next()
-        .or_else(|| pairs.find_map(value_of))
+    pairs.find_map(value_of)
 }
 
 fn add_x_forwarded(headers: &mut HeaderMap, hop: &ClientHop<'_>) -> Result<(), RewriteError> {

@@ -9,7 +9,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, header};
 
 use super::{
     ClientHop, RewriteError,
-    forwarded::{X_FORWARDED_FOR, X_FORWARDED_PROTO, first_value, forwarded_element},
+    forwarded::{X_FORWARDED_FOR, X_FORWARDED_PROTO, first_parameter, forwarded_element},
     header_value, list,
 };
 use crate::upstream::ForwardedStyle;
@@ -49,7 +49,9 @@ impl Placeholder {
         }
 
         let entries = list(received, X_FORWARDED_FOR).take(MAX_ENTRIES).count();
-        let scheme = first_value(received, &X_FORWARDED_PROTO, "proto");
+        let scheme = list(received, X_FORWARDED_PROTO)
+            .next()
+            .or_else(|| first_parameter(received, "proto"));
         Some(Self {
             entries: entries.max(1),
             has_real_ip: received.contains_key(X_REAL_IP),
