@@ -106,6 +106,7 @@ impl SampleProbe<'_> {
 
     fn subject(&self, parts: &Parts) -> Subject {
         let attempt = FirstAttempt {
+            has_sender: false,
             started_at: self.started_at.unwrap_or_else(timestamp::now),
             stamp: None,
         };

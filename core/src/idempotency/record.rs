@@ -246,6 +246,8 @@ pub struct FirstAttempt {
     pub started_at: WallMillis,
     /// Its stamp, unless it had none or a retry that took over did not carry the same one.
     pub stamp: Option<Stamp>,
+    /// Whether the record has a sender hash, with which the retry has been compared.
+    pub has_sender: bool,
 }
 
 /// The stored state of one operation.
@@ -336,12 +338,14 @@ impl Record {
             return FirstAttempt {
                 started_at: self.started_at,
                 stamp: None,
+                has_sender: false,
             };
         };
 
         FirstAttempt {
             started_at: details.first_started_at.map_or(self.started_at, WallMillis),
             stamp: details.stamp,
+            has_sender: self.sender().is_some(),
         }
     }
 

@@ -116,7 +116,10 @@ async fn send_probe<'a>(
     };
 
     let (outcome, address) = match probed {
-        Some(probed) => (to_outcome(operation, plan, probed.outcome), probed.address),
+        Some(probed) => (
+            to_outcome(operation, plan, attempt, probed.outcome),
+            probed.address,
+        ),
         // The process is shutting down.
         None => (ProbeOutcome::Inconclusive, None),
     };
@@ -134,6 +137,7 @@ async fn send_probe<'a>(
 fn to_outcome(
     operation: &Operation<'_>,
     plan: &ProbePlan,
+    attempt: FirstAttempt,
     result: Result<Proof, Failure>,
 ) -> ProbeOutcome {
     let record_id = operation.claim_request.id;
@@ -141,7 +145,7 @@ fn to_outcome(
 
     match result {
         Ok(Proof::Executed(replay)) => ProbeOutcome::Executed(replay),
-        Ok(Proof::NotExecuted) => match reason_not_to_execute(operation, plan) {
+        Ok(Proof::NotExecuted) => match reason_not_to_execute(operation, plan, attempt) {
             None => ProbeOutcome::NotExecuted,
             Some(reason) => {
                 tracing::warn!(
@@ -199,9 +203,19 @@ async fn find_proof(
 
 /// Returns why a retry must not be executed although the probe did not find its operation, or
 /// `None` if it may be.
-fn reason_not_to_execute(operation: &Operation<'_>, plan: &ProbePlan) -> Option<&'static str> {
+fn reason_not_to_execute(
+    operation: &Operation<'_>,
+    plan: &ProbePlan,
+    attempt: FirstAttempt,
+) -> Option<&'static str> {
     if plan.settle.is_none() {
         return Some("probe.settle is not set");
+    }
+    if !attempt.has_sender && operation.request.select().may_select_tenant() {
+        return Some(
+            "the retry has a forwarded host or path that its record does not cover, so the probe \
+             may have asked another tenant",
+        );
     }
     if !plan.verify {
         return None;

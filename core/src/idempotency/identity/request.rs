@@ -158,6 +158,13 @@ impl<'a> Selection<'a> {
         self.entries.iter().any(|(_, own)| *own == hash)
     }
 
+    /// Returns whether the sender hash covers a host or a path, by which the upstream may choose a
+    /// tenant.
+    pub fn may_select_tenant(&self) -> bool {
+        let mut names = self.names(Hash::Sender).into_iter().map(Name::new);
+        names.any(|name| name.is(Kind::Host) || name.is(Kind::OriginalPath))
+    }
+
     /// Returns the caller tag, as it is stored.
     pub(crate) fn caller_tag(&self) -> CallerTag {
         let IdentifiedRequest {

@@ -4,7 +4,7 @@
 use crate::support::{
     client::Req,
     h2_client::H2Client,
-    probe::{by_method, lose_response, with_probe},
+    probe::{by_method, lose_response, not_found, pay, with_probe},
     proxy::Proxy,
     tls::{TestCa, TlsClient, tls_proxy},
     upstream::{Request, Upstream},
@@ -117,7 +117,13 @@ fn scheme_and_host_are_added_only_if_the_upstream_would_lose_them() {
         ("x-forwarded", "preserve", &[][..], &[SCHEME][..]),
         ("x-forwarded", "upstream", &[], &[HOST, SCHEME]),
         ("x-forwarded", "upstream", &[LINES[3]], &[LINES[3], SCHEME]),
-        ("x-forwarded", "upstream", &[LINES[0]], &[LINES[0]]),
+        (
+            "x-forwarded",
+            "upstream",
+            &[LINES[0]],
+            &[LINES[0], HOST, SCHEME],
+        ),
+        ("forwarded", "upstream", &[LINES[0]], &[LINES[0]]),
         ("both", "upstream", &LINES, &LINES),
         ("none", "upstream", &[], &[]),
         (
@@ -192,15 +198,39 @@ fn request_for_another_host_or_user_gets_no_replay() {
 
 #[test]
 fn request_for_another_host_cannot_probe_an_unknown_outcome() {
-    let upstream = Upstream::start(by_method(lose_response, |exchange| {
-        exchange.respond(404, &[], b"")
-    }));
+    let upstream = Upstream::start(by_method(lose_response, not_found));
     let proxy = with_probe(Proxy::builder(&upstream), "0s").start();
     let send = |host| proxy.send(&Req::pay("k1").header("X-Forwarded-Host", host));
 
     send("a.test").assert_problem(502, "outcome-unknown", "unknown");
     send("b.test").assert_problem(409, "caller-changed", "mismatch");
     assert_eq!(upstream.requests().len(), 1);
+}
+
+/// An older release writes the same record for a request that has the header, but drops it.
+#[test]
+fn probe_in_another_tenant_does_not_release_a_record_that_names_none() {
+    for line in ["X-Forwarded-Host: b.test", "X-Forwarded-Prefix: /b"] {
+        let upstream = Upstream::start(by_method(lose_response, not_found));
+        let proxy = with_probe(Proxy::builder(&upstream), "0s").start();
+        let in_tenant = |key| with_lines(Req::pay(key), &[line]);
+
+        proxy
+            .send(&Req::pay("k1"))
+            .assert_problem(502, "outcome-unknown", "unknown");
+        proxy
+            .send(&in_tenant("k2"))
+            .assert_problem(502, "outcome-unknown", "unknown");
+        upstream.set_script(by_method(pay, not_found));
+
+        proxy
+            .send(&in_tenant("k1"))
+            .assert_problem(409, "outcome-unknown", "unknown");
+        assert_eq!(upstream.executions("k1"), 1, "{line}");
+
+        // The probe's verdict counts if it has asked the tenant of the first attempt.
+        proxy.send(&in_tenant("k2")).assert_executed(201);
+    }
 }
 
 #[test]
