@@ -309,5 +309,6 @@ fn table(policy: &Policy) -> RouteTable {
         routes: [by_path, by_host, by_condition].map(Arc::new).into(),
         defaults: Arc::new(route(3, RouteName::DEFAULTS, "/{*rest}")),
         authority: "api.example".to_owned(),
+        expansions: Default::default(),
     }
 }
