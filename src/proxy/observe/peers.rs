@@ -65,7 +65,8 @@ impl Peers {
         let recent = proxied.iter().filter(|one| Tally::covers(one.seen_at, now));
         let mut requests = BTreeMap::from_iter(recent.map(|one| (one.peer, 0)));
 
-        // A quiet instance needs longer than a tally for this many requests, so their age is ignored.
+        // Older requests count too. `total` has no age limit, so on a quiet instance the recent ones
+        // alone could never be a majority.
         for one in proxied.iter().filter(|one| one.position >= all - total) {
             requests.entry(one.peer).and_modify(|count| *count += 1);
         }

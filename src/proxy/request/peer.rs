@@ -55,6 +55,7 @@ impl Peer {
 
             // The caller tag must not cover a host that the upstream is not told. A lookup or a
             // probe would ask one tenant, and its answer would be applied to the record of another.
+            // A local peer's hosts are removed too, so that its caller tags match older records.
             remove_headers(headers, names_host);
         }
 
