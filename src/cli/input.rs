@@ -1,7 +1,7 @@
 //! Reads the files and bodies that arguments name, where `-` means standard input.
 
 use std::{
-    fs,
+    fs::File,
     io::{self, Read},
     path::Path,
 };
@@ -21,9 +21,16 @@ pub(super) fn read_body(argument: &str) -> Result<Vec<u8>, CliError> {
 
 /// Reads a file, or standard input if the path is `-`.
 pub(super) fn read(file: &Path) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    open(file)?.read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+/// Opens a file, or standard input if the path is `-`.
+pub(super) fn open(file: &Path) -> io::Result<Box<dyn Read>> {
     if file.as_os_str() == "-" {
-        io::stdin().lock().bytes().collect()
+        Ok(Box::new(io::stdin().lock()))
     } else {
-        fs::read(file)
+        Ok(Box::new(File::open(file)?))
     }
 }

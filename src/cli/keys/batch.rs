@@ -3,7 +3,7 @@
 //! The command is safe to repeat, because the admin API rejects a verdict for any other attempt or
 //! state.
 
-use std::{collections::HashSet, path::Path};
+use std::path::Path;
 
 use oncegate_core::idempotency::{
     RecordId,
@@ -12,8 +12,8 @@ use oncegate_core::idempotency::{
 use serde_json::json;
 
 use super::{
-    shared_reference,
-    verdict_file::{self, Row, Verdict},
+    shared_reference::{self, SharingRecords},
+    verdict_file::{self, Row, Rows, Verdict},
 };
 use crate::{
     admin::api_types::{RecordDetails, RecordState, ResolveRequest, SeenState, StateChange},
@@ -44,9 +44,9 @@ pub(super) fn execute(
     let client = connection.client()?;
 
     let ids_with_shared_reference = if options.force {
-        HashSet::new()
+        SharingRecords::default()
     } else {
-        let rows_with_response = rows.iter().filter(|row| row.attaches_response());
+        let rows_with_response = rows.iter().filter(Row::attaches_response);
         shared_reference::find(&client, rows_with_response.map(|row| row.id))?
     };
 
@@ -61,22 +61,22 @@ pub(super) fn execute(
 struct Batch {
     client: AdminClient,
     dry_run: bool,
-    ids_with_shared_reference: HashSet<RecordId>,
+    ids_with_shared_reference: SharingRecords,
 }
 
 impl Batch {
-    fn run(&self, rows: &[Row]) -> Result<Exit, CliError> {
+    fn run(&self, rows: &Rows) -> Result<Exit, CliError> {
         let mut categories = Vec::new();
 
         // A failure to print sets the exit code, but does not stop the batch.
         let mut output_exit = Exit::Ok;
-        for row in rows {
+        for row in rows.iter() {
             let RowResult { category, note } = self
-                .apply(row)
+                .apply(&row)
                 .map_err(|error| stopped_at(row.line, error))?;
             categories.push(category);
 
-            let progress = format!("[{}/{}]", categories.len(), rows.len());
+            let progress = format!("[{}/{}]", categories.len(), rows.count());
             let label = self.label(category);
             let text = format!(
                 "{progress} line {}  {}  {label}: {note}\n",
@@ -104,7 +104,7 @@ impl Batch {
         if result.category != RowCategory::Applicable {
             return Ok(result);
         }
-        if self.ids_with_shared_reference.contains(&row.id) {
+        if self.ids_with_shared_reference.contains(row.id) {
             return Ok(RowCategory::Failed.because(shared_reference::REJECTION));
         }
         if self.dry_run {

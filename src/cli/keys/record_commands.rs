@@ -154,7 +154,7 @@ impl Resolve {
         let attaches_response = self.status.is_some();
         if attaches_response && !self.force {
             let ids_with_shared_reference = shared_reference::find(&client, [record_id])?;
-            if ids_with_shared_reference.contains(&record_id) {
+            if ids_with_shared_reference.contains(record_id) {
                 return Err(CliError::failed(shared_reference::REJECTION));
             }
         }

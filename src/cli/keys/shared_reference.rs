@@ -8,7 +8,11 @@
 //!    the attacker's record.
 //! 3. The attacker retries, and receives the victim's response.
 
-use std::collections::{HashMap, HashSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    hash::{BuildHasher, RandomState},
+    num::NonZeroU64,
+};
 
 use oncegate_core::idempotency::RecordId;
 
@@ -21,6 +25,23 @@ use crate::{
 pub(super) const REJECTION: &str = "a record of another caller has the same reference; check whose \
      operation the response describes, then use --force";
 
+/// The records that share a reference value with a record of another caller.
+///
+/// A file can name a million records, so IDs, values and callers are kept as 64-bit hashes. Their
+/// key is random, so that a client cannot choose two that collide. They are kept in trees, because
+/// a hash table needs much more memory while it grows.
+#[derive(Default)]
+pub(super) struct SharingRecords {
+    hasher: RandomState,
+    ids: BTreeSet<u64>,
+}
+
+impl SharingRecords {
+    pub(super) fn contains(&self, id: RecordId) -> bool {
+        self.ids.contains(&self.hasher.hash_one(id))
+    }
+}
+
 /// Returns those of `ids` that share a reference value with a record of another caller.
 ///
 /// Lists the whole store, because the other caller's record may be completed. Prints a warning if
@@ -28,8 +49,13 @@ pub(super) const REJECTION: &str = "a record of another caller has the same refe
 pub(super) fn find(
     client: &AdminClient,
     ids: impl IntoIterator<Item = RecordId>,
-) -> Result<HashSet<RecordId>, CliError> {
-    let mut holders_by_value: HashMap<String, Vec<Holder>> = HashMap::new();
+) -> Result<SharingRecords, CliError> {
+    let hasher = RandomState::new();
+    let hash_value = |value: &str| hasher.hash_one(normalize(value));
+    let hash_caller = |record: &RecordInfo| NonZeroU64::MIN | hasher.hash_one(&record.caller);
+
+    let mut references = Vec::new();
+    let mut callers_by_value = BTreeMap::new();
     let mut has_unreadable = false;
     for id in ids {
         let Some(record) = client.find_record::<RecordInfo>(id)? else {
@@ -37,18 +63,15 @@ pub(super) fn find(
         };
 
         has_unreadable |= record.problem.is_some();
-        for value in record.reference_values() {
-            let holders = holders_by_value.entry(normalize(value)).or_default();
-            holders.push(Holder {
-                id,
-                caller: record.caller.clone(),
-            });
+        let (id, caller) = (hasher.hash_one(id), hash_caller(&record));
+        for value in record.reference_values().map(hash_value) {
+            references.push(Reference { id, value });
+            let callers = callers_by_value.entry(value);
+            callers.or_insert(Callers::One(caller)).add(caller);
         }
     }
-
-    let mut shared = HashSet::new();
-    if holders_by_value.is_empty() && !has_unreadable {
-        return Ok(shared);
+    if references.is_empty() && !has_unreadable {
+        return Ok(SharingRecords::default());
     }
 
     let mut unreadable = 0;
@@ -57,25 +80,44 @@ pub(super) fn find(
         unreadable += page.unreadable_references;
 
         for other in page.records {
-            let holders_of_same_value = other
-                .reference_values()
-                .filter_map(|value| holders_by_value.get(&normalize(value)))
-                .flatten();
-            for holder in holders_of_same_value {
-                if holder.caller != other.caller {
-                    shared.insert(holder.id);
+            for value in other.reference_values().map(hash_value) {
+                if let Some(callers) = callers_by_value.get_mut(&value) {
+                    callers.add(hash_caller(&other));
                 }
             }
         }
     }
-
     unreadable_references::warn(unreadable, "another caller may have the same reference");
-    Ok(shared)
+
+    let mut ids = BTreeSet::new();
+    for Reference { id, value } in references {
+        if callers_by_value.get(&value) == Some(&Callers::Several) {
+            ids.insert(id);
+        }
+    }
+    Ok(SharingRecords { hasher, ids })
 }
 
-struct Holder {
-    id: RecordId,
-    caller: Option<String>,
+/// The hashes of a record's ID, and of one of its reference values.
+struct Reference {
+    id: u64,
+    value: u64,
+}
+
+/// The callers whose records have one reference value.
+#[derive(PartialEq, Eq)]
+enum Callers {
+    /// The caller's hash is never zero, so that this enum takes only 8 bytes.
+    One(NonZeroU64),
+    Several,
+}
+
+impl Callers {
+    fn add(&mut self, caller: NonZeroU64) {
+        if *self != Self::One(caller) {
+            *self = Self::Several;
+        }
+    }
 }
 
 /// Removes differences of case and padding, because the operator's database may ignore them.

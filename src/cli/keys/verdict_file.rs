@@ -1,25 +1,40 @@
 //! Parses the CSV or JSON file of `oncegate keys resolve --from`.
 //!
-//! The file is an export that an operator has edited, often in a spreadsheet. Unknown columns are
-//! ignored, so it does not matter if the spreadsheet has reformatted dates and references.
+//! The file is an export that an operator has edited, often in a spreadsheet. Only a few columns
+//! are read, so it does not matter if the spreadsheet has reformatted dates and references.
 
+mod columns;
 mod csv_rows;
+mod json_rows;
+mod lines;
+mod rows;
 
-use std::{collections::HashMap, path::Path};
-
-use oncegate_core::idempotency::{
-    RecordId,
-    message::{JsonPointer, RawJson},
-    protocol::claim::Attempt,
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::{self, BufRead, BufReader, Read},
+    path::Path,
 };
-use serde::Deserialize;
-use serde_json::{Value, json};
 
-use self::csv_rows::read_csv;
+use oncegate_core::idempotency::{RecordId, protocol::claim::Attempt};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use strum::VariantArray;
+
+pub(super) use self::rows::Rows;
+use self::{
+    columns::{Field, UnknownColumn},
+    csv_rows::read_csv,
+    json_rows::read_json,
+    rows::{RowsBuilder, as_text},
+};
 use crate::{
     admin::api_types::{ResolveRequest, SeenState},
-    cli::{error::CliError, input},
+    cli::{error::CliError, input, output},
+    plural::pluralize,
 };
+
+/// One mistake can make every row invalid, so further errors are only counted.
+const MAX_LISTED_ERRORS: usize = 100;
 
 /// The admin API's limit for a request body.
 const MAX_REQUEST_BYTES: usize = 1 << 20;
@@ -27,11 +42,15 @@ const MAX_REQUEST_BYTES: usize = 1 << 20;
 /// Spreadsheets start a UTF-8 file with these bytes.
 const BYTE_ORDER_MARK: &[u8] = b"\xEF\xBB\xBF";
 
+/// How much of a file is read to tell its format.
+const START_BYTES: u64 = 4096;
+
 /// A valid row.
-#[derive(Debug)]
+#[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Row {
     /// The line on which the row starts, counted from 1.
     pub(super) line: usize,
+    #[serde(with = "as_text")]
     pub(super) id: RecordId,
     /// `None` if the operator left the verdict blank.
     pub(super) verdict: Option<Verdict>,
@@ -46,8 +65,9 @@ impl Row {
 }
 
 /// An operator's decision that one attempt was executed or not.
-#[derive(Debug)]
+#[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Verdict {
+    #[serde(with = "as_text")]
     pub(super) attempt: Attempt,
     /// The request to the admin API that applies the decision.
     pub(super) request: ResolveRequest,
@@ -61,16 +81,12 @@ struct RawRow {
 }
 
 /// The members of a JSON record, or the cells of a CSV row.
-#[derive(Deserialize)]
+#[derive(Default)]
 struct Fields {
-    id: Option<String>,
-    attempt: Option<String>,
-    state: Option<String>,
-    verdict: Option<String>,
-    status: Option<Value>,
-    body: Option<String>,
-    content_type: Option<String>,
-    reason: Option<String>,
+    /// The text of each [`Field`] that the row has.
+    texts: [Option<String>; Field::VARIANTS.len()],
+    /// The unknown columns in which the row has a value.
+    unknown: Vec<UnknownColumn>,
 }
 
 #[derive(Debug)]
@@ -88,86 +104,164 @@ impl LineError {
     }
 }
 
+/// Why the rest of a file cannot be read.
+#[derive(derive_more::From)]
+enum ReadError {
+    Io(io::Error),
+    Syntax(LineError),
+}
+
 /// Reads `file`, or standard input for `-`. `default_reason` applies to rows without a `reason`.
+/// Prints a warning for each unknown column that has a value.
 ///
 /// # Errors
-/// Fails if the file is unreadable or any row is invalid. The message lists all invalid rows.
-pub(super) fn read(file: &Path, default_reason: Option<&str>) -> Result<Vec<Row>, CliError> {
+/// Fails if the file is unreadable or any row is invalid. The message lists the invalid rows.
+pub(super) fn read(file: &Path, default_reason: Option<&str>) -> Result<Rows, CliError> {
     let name = file.display();
-    let bytes = input::read(file)
+    let parsed = input::open(file)
+        .and_then(|input| ParsedFile::read(input, default_reason))
         .map_err(|error| CliError::failed(format!("cannot read {name}: {error}")))?;
 
-    parse_verdicts(&bytes, default_reason).map_err(|errors| {
-        let mut text = format!("{name} is not valid, so nothing was changed");
-        for LineError { line, message } in errors {
-            text += &format!("\n  line {line}: {message}");
-        }
-        CliError::usage(text)
-    })
+    for column in &parsed.ignored_columns {
+        output::print_stderr(&format!(
+            "warning: the column {column:?} is unknown, so its values are ignored\n"
+        ));
+    }
+    if parsed.errors.is_empty() {
+        return Ok(parsed.rows.finish());
+    }
+
+    let mut text = format!("{name} is not valid, so nothing was changed");
+    for LineError { line, message } in parsed.errors {
+        text += &format!("\n  line {line}: {message}");
+    }
+    if parsed.unlisted_errors > 0 {
+        text += &format!(
+            "\n  and {}",
+            pluralize(parsed.unlisted_errors, "more error")
+        );
+    }
+    Err(CliError::usage(text))
 }
 
-fn parse_verdicts(bytes: &[u8], default_reason: Option<&str>) -> Result<Vec<Row>, Vec<LineError>> {
-    let raw_rows = read_raw_rows(bytes).map_err(|error| vec![error])?;
+/// The result of validating the rows that have been read.
+struct ParsedFile {
+    rows: RowsBuilder,
+    errors: Vec<LineError>,
+    unlisted_errors: usize,
+    /// The names of the unknown columns that have a value.
+    ignored_columns: BTreeSet<String>,
+    /// The line of each record's verdict. A hash table would need much more memory while it grows.
+    verdict_lines: BTreeMap<RecordId, usize>,
+}
 
-    let mut rows = Vec::new();
-    let mut errors = Vec::new();
-    let mut verdict_lines = HashMap::new();
-    for RawRow { line, fields } in raw_rows {
-        let row = match fields.and_then(|fields| fields.into_row(line, default_reason)) {
-            Ok(row) => row,
-            Err(message) => {
-                errors.push(LineError { line, message });
-                continue;
-            }
+impl ParsedFile {
+    fn read(input: impl Read, default_reason: Option<&str>) -> io::Result<Self> {
+        let mut parsed = Self {
+            rows: RowsBuilder::new(),
+            errors: Vec::new(),
+            unlisted_errors: 0,
+            ignored_columns: BTreeSet::new(),
+            verdict_lines: BTreeMap::new(),
         };
 
-        if row.verdict.is_some() {
-            let earlier_line = verdict_lines.insert(row.id, line);
-            if let Some(other) = earlier_line {
-                let message =
-                    format!("this record also has a verdict on line {other}; remove one of them");
-                errors.push(LineError { line, message });
+        let result = read_raw_rows(BufReader::new(input), &mut |row| {
+            let line = row.line;
+            if let Err(message) = parsed.add_row(row, default_reason) {
+                parsed.add_error(LineError { line, message });
+            }
+        });
+        match result {
+            Ok(()) => {}
+            Err(ReadError::Io(error)) => return Err(error),
+            // The other errors may only be its consequences.
+            Err(ReadError::Syntax(error)) => {
+                parsed.errors = vec![error];
+                parsed.unlisted_errors = 0;
             }
         }
-        rows.push(row);
+        Ok(parsed)
     }
 
-    if errors.is_empty() {
-        Ok(rows)
-    } else {
-        Err(errors)
+    fn add_row(&mut self, raw: RawRow, default_reason: Option<&str>) -> Result<(), String> {
+        let fields = raw.fields?;
+        let row = fields.to_row(raw.line, default_reason)?;
+
+        if row.verdict.is_some() {
+            let earlier_line = self.verdict_lines.insert(row.id, row.line);
+            if let Some(other) = earlier_line {
+                return Err(format!(
+                    "this record also has a verdict on line {other}; remove one of them"
+                ));
+            }
+        }
+
+        let ignored = fields.unknown.into_iter().map(|column| column.name);
+        self.ignored_columns.extend(ignored);
+        self.rows.push(&row);
+        Ok(())
+    }
+
+    fn add_error(&mut self, error: LineError) {
+        if self.errors.len() < MAX_LISTED_ERRORS {
+            self.errors.push(error);
+        } else {
+            self.unlisted_errors += 1;
+        }
     }
 }
 
-fn read_raw_rows(bytes: &[u8]) -> Result<Vec<RawRow>, LineError> {
-    let bytes = bytes.strip_prefix(BYTE_ORDER_MARK).unwrap_or(bytes);
+/// Passes each row to `visit`. An export is many times larger than its verdicts, so it is never
+/// held in memory.
+fn read_raw_rows(mut input: impl BufRead, visit: &mut dyn FnMut(RawRow)) -> Result<(), ReadError> {
+    let mut start = Vec::new();
+    (&mut input).take(START_BYTES).read_to_end(&mut start)?;
+    let start = start.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&start);
+    let input = BufReader::new(start.chain(input));
 
     // The title of a CSV file may start with a bracket too, as `[Finance] verdicts` does.
-    let mut start = bytes.iter().filter(|byte| !byte.is_ascii_whitespace());
-    match (start.next(), start.next()) {
+    let mut visible = start.iter().filter(|byte| !byte.is_ascii_whitespace());
+    match (visible.next(), visible.next()) {
         (Some(b'{' | b'['), second) if !second.is_some_and(u8::is_ascii_alphabetic) => {
-            read_json(bytes)
+            read_json(input, visit)
         }
         // A UTF-16 byte order mark starts with one of these.
-        (Some(0xFE | 0xFF), _) => Err(LineError::new(1, "the file is UTF-16; save it as UTF-8")),
-        (Some(_) | None, _) => read_csv(bytes),
+        (Some(0xFE | 0xFF), _) => {
+            Err(LineError::new(1, "the file is UTF-16; save it as UTF-8").into())
+        }
+        (Some(_) | None, _) => read_csv(input, visit),
     }
 }
 
 impl Fields {
-    fn into_row(self, line: usize, default_reason: Option<&str>) -> Result<Row, String> {
-        let id = trimmed(self.id.as_deref())
+    fn set(&mut self, field: Field, text: String) {
+        self.texts[field as usize] = Some(text);
+    }
+
+    fn text(&self, field: Field) -> Option<&str> {
+        self.texts[field as usize].as_deref()
+    }
+
+    /// Returns `None` if the field is missing or blank.
+    fn trimmed(&self, field: Field) -> Option<&str> {
+        let text = self.text(field)?.trim();
+        (!text.is_empty()).then_some(text)
+    }
+
+    fn to_row(&self, line: usize, default_reason: Option<&str>) -> Result<Row, String> {
+        let id = self
+            .trimmed(Field::Id)
             .unwrap_or_default()
             .parse::<RecordId>()
             .map_err(|error| format!("invalid `id`: {error}"))?;
-        let verdict = self.into_verdict(default_reason)?;
+        let verdict = self.to_verdict(default_reason)?;
 
         Ok(Row { line, id, verdict })
     }
 
     /// Returns `None` if `verdict` is blank, whatever the other fields contain.
-    fn into_verdict(self, default_reason: Option<&str>) -> Result<Option<Verdict>, String> {
-        let Some(verdict) = trimmed(self.verdict.as_deref()) else {
+    fn to_verdict(&self, default_reason: Option<&str>) -> Result<Option<Verdict>, String> {
+        let Some(verdict) = self.trimmed(Field::Verdict) else {
             return Ok(None);
         };
         let executed = match verdict.to_ascii_lowercase().as_str() {
@@ -175,17 +269,20 @@ impl Fields {
             "not-executed" | "not_executed" | "not executed" => false,
             _ => return Err("`verdict` must be `executed`, `not-executed` or blank".to_owned()),
         };
+        if executed {
+            self.check_no_response_is_ignored()?;
+        }
 
-        let attempt = trimmed(self.attempt.as_deref())
+        let attempt = self
+            .trimmed(Field::Attempt)
             .unwrap_or_default()
             .parse::<Attempt>()
             .map_err(|error| error.to_string())?;
-        let state = parse_state(trimmed(self.state.as_deref()))?;
-        let status = match &self.status {
-            Some(value) => parse_status(value)?,
-            None => None,
-        };
-        let reason = trimmed(self.reason.as_deref())
+        let state = parse_state(self.trimmed(Field::State))?;
+        let status = self.trimmed(Field::Status).map(parse_status).transpose()?;
+        let body = self.text(Field::Body).filter(|body| !body.is_empty());
+        let reason = self
+            .trimmed(Field::Reason)
             .or(default_reason)
             .ok_or("the audit log needs a reason; fill in `reason` or pass --reason")?;
 
@@ -194,8 +291,8 @@ impl Fields {
             attempt: Some(attempt.to_string()),
             state,
             status,
-            body: self.body.filter(|body| !body.is_empty()),
-            content_type: trimmed(self.content_type.as_deref()).map(str::to_owned),
+            body: body.map(str::to_owned),
+            content_type: self.trimmed(Field::ContentType).map(str::to_owned),
             reason: Some(reason.to_owned()),
         };
         request.validate()?;
@@ -207,10 +304,22 @@ impl Fields {
 
         Ok(Some(Verdict { attempt, request }))
     }
-}
 
-fn trimmed(field: Option<&str>) -> Option<&str> {
-    field.map(str::trim).filter(|text| !text.is_empty())
+    /// Fails if a part of the response is blank, and seems to be in an unknown column instead. A
+    /// warning would come too late, because a resolved record takes no second verdict.
+    fn check_no_response_is_ignored(&self) -> Result<(), String> {
+        for UnknownColumn { name, resembles } in &self.unknown {
+            if let Some(field) = *resembles
+                && self.trimmed(field).is_none()
+            {
+                return Err(format!(
+                    "`{field}` is blank, but the unknown column {name:?} is not; move its values \
+                     to a column `{field}` to replay them, or remove it"
+                ));
+            }
+        }
+        Ok(())
+    }
 }
 
 /// A file without states is about unknown outcomes.
@@ -225,110 +334,13 @@ fn parse_state(text: Option<&str>) -> Result<SeenState, &'static str> {
     }
 }
 
-/// Accepts a number or text, and a zero fraction such as `201.0`, which spreadsheets add.
-fn parse_status(value: &Value) -> Result<Option<u16>, &'static str> {
-    let text = match value.as_str() {
-        Some(text) => text.trim().to_owned(),
-        None => value.to_string(),
-    };
-    if text.is_empty() {
-        return Ok(None);
-    }
-
-    let (whole, fraction) = text.split_once(['.', ',']).unwrap_or((text.as_str(), ""));
+/// Accepts a zero fraction such as `201.0`, which spreadsheets add.
+fn parse_status(text: &str) -> Result<u16, &'static str> {
+    let (whole, fraction) = text.split_once(['.', ',']).unwrap_or((text, ""));
     let is_integer = fraction.bytes().all(|digit| digit == b'0');
     match whole.parse() {
-        Ok(status) if is_integer => Ok(Some(status)),
+        Ok(status) if is_integer => Ok(status),
         Ok(_) | Err(_) => Err("`status` must be blank or a status code to replay, such as 201"),
-    }
-}
-
-/// Reads `{"records": [...]}` or a bare array.
-fn read_json(bytes: &[u8]) -> Result<Vec<RawRow>, LineError> {
-    let lines = LineIndex::new(bytes);
-    let text = str::from_utf8(bytes).map_err(|error| {
-        let line = lines.line_at(error.valid_up_to());
-        LineError::new(line, "invalid JSON: save the file as UTF-8")
-    })?;
-
-    let document =
-        RawJson::parse(text).map_err(|error| LineError::new(error.line(), json_message(&error)))?;
-    let Some(records) = json_records(document) else {
-        let message = "expected an array, or an object with one array named `records`";
-        return Err(LineError::new(1, message));
-    };
-
-    let mut rows = Vec::new();
-    for record in records {
-        // The text is a slice of `bytes`, so the difference of their addresses is its offset.
-        let text = record.text();
-        let offset = text.as_ptr().addr() - bytes.as_ptr().addr();
-        rows.push(read_json_record(text, lines.line_at(offset)));
-    }
-    Ok(rows)
-}
-
-fn json_records(document: RawJson<'_>) -> Option<impl Iterator<Item = RawJson<'_>>> {
-    let path = if document.text().starts_with('[') {
-        ""
-    } else {
-        "/records"
-    };
-
-    let pointer = JsonPointer::parse(path).ok()?;
-    pointer.select(document).ok()??.elements()
-}
-
-fn read_json_record(text: &str, first_line: usize) -> RawRow {
-    if !text.starts_with('{') {
-        return RawRow {
-            line: first_line,
-            fields: Err("each record must be a JSON object".to_owned()),
-        };
-    }
-
-    match serde_json::from_str(text) {
-        Ok(fields) => RawRow {
-            line: first_line,
-            fields: Ok(fields),
-        },
-        Err(error) => RawRow {
-            line: first_line + error.line().saturating_sub(1),
-            fields: Err(json_message(&error)),
-        },
-    }
-}
-
-/// Describes `error` without serde_json's position, which can be relative to one record.
-fn json_message(error: &serde_json::Error) -> String {
-    let text = error.to_string();
-    let message = match text.rsplit_once(" at line ") {
-        Some((message, _position)) => message,
-        None => &text,
-    };
-    format!("invalid JSON: {message}")
-}
-
-/// Converts byte offsets to line numbers. The csv crate's own numbers are too low after CRLF and
-/// blank lines.
-struct LineIndex {
-    /// The offset of the last byte of each CR, LF or CRLF, in ascending order.
-    line_ends: Vec<usize>,
-}
-
-impl LineIndex {
-    fn new(bytes: &[u8]) -> Self {
-        // The filter skips the CR of a CRLF, so that the pair counts once.
-        let line_ends = memchr::memchr2_iter(b'\r', b'\n', bytes)
-            .filter(|&offset| !bytes[offset..].starts_with(b"\r\n"))
-            .collect();
-        Self { line_ends }
-    }
-
-    /// Returns the line of the byte at `offset`, counted from 1.
-    fn line_at(&self, offset: usize) -> usize {
-        let lines_before = self.line_ends.partition_point(|&end| end < offset);
-        lines_before + 1
     }
 }
 
@@ -342,6 +354,14 @@ mod tests {
             .replace("ID2", &"2".repeat(64))
             .replace("ATT", "at_1_0000000000000002")
             .into()
+    }
+
+    fn parse_verdicts(bytes: &[u8], reason: Option<&str>) -> Result<Vec<Row>, Vec<LineError>> {
+        let parsed = ParsedFile::read(bytes, reason).unwrap();
+        if !parsed.errors.is_empty() {
+            return Err(parsed.errors);
+        }
+        Ok(parsed.rows.finish().iter().collect())
     }
 
     /// The part of a verdict that differs between the rows of a test.
@@ -450,6 +470,16 @@ mod tests {
                 2,
                 "`state`",
             ),
+            (
+                "id,attempt,verdict,content_type,Content-Type\n".to_owned(),
+                1,
+                "two `content_type`",
+            ),
+            (
+                r#"[{"content_type": "a/b", "contentType": null}]"#.to_owned(),
+                1,
+                "duplicate",
+            ),
             (csv("ID2,ATT,maybe,,"), 5, "`verdict`"),
             (csv("2.2E+63,ATT,executed,,"), 5, "`id`"),
             (csv("ID2,,executed,,"), 5, "`attempt`"),
@@ -491,6 +521,47 @@ mod tests {
             assert_eq!(errors[0].line, line, "{part}: {errors:?}");
             assert!(errors[0].message.contains(part), "{part}: {errors:?}");
         }
+    }
+
+    #[test]
+    fn file_longer_than_the_buffers_keeps_its_bodies_and_lines() {
+        let body = |number: usize| format!("{number}, \"é\"\r\n{}", " ".repeat(number));
+        let mut csv = "id,attempt,verdict,status,body\r\n".to_owned();
+        let mut records = Vec::new();
+        for number in 0..500 {
+            let id = format!("{number:064x}");
+            let padding = " ".repeat(if number == 7 { 20_000 } else { number });
+            let cell = body(number).replace('"', "\"\"");
+            csv += &format!("{id},ATT,executed,201,{padding}\"{cell}\"\r\n");
+
+            let record = json!({
+                "id": id, "attempt": "ATT", "verdict": "executed", "status": 201,
+                "body": body(number),
+            });
+            records.push(record.to_string());
+        }
+        let json = format!("[\r\n{}]", records.join(",\r\n\r\n"));
+
+        let expected: Vec<_> = (0..500)
+            .map(|number| (2 + 2 * number, body(number)))
+            .collect();
+        for text in [csv, json] {
+            let rows = parse_verdicts(&expand(&text), Some("r")).unwrap();
+            let actual: Vec<_> = rows
+                .into_iter()
+                .map(|row| (row.line, row.verdict.unwrap().request.body.unwrap()))
+                .collect();
+            assert_eq!(actual, expected);
+        }
+    }
+
+    #[test]
+    fn errors_beyond_the_limit_are_counted() {
+        let text = format!("id,attempt,verdict\n{}", "ID1,ATT,maybe\n".repeat(130));
+
+        let parsed = ParsedFile::read(expand(&text).as_slice(), None).unwrap();
+
+        assert_eq!((parsed.errors.len(), parsed.unlisted_errors), (100, 30));
     }
 
     #[test]

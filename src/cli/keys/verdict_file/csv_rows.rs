@@ -1,37 +1,43 @@
 //! Splits a verdict file in CSV into rows, as any spreadsheet may have saved it.
 
+use std::{
+    collections::VecDeque,
+    io::{self, BufRead, Read},
+};
+
 use oncegate_core::idempotency::{RecordId, protocol::claim::Attempt};
-use serde_json::{Map, Value, json};
 
-use super::{Fields, LineError, LineIndex, RawRow};
-
-const REQUIRED_COLUMNS: [&str; 3] = ["id", "attempt", "verdict"];
-const OPTIONAL_COLUMNS: [&str; 5] = ["state", "status", "body", "content_type", "reason"];
+use super::{
+    Fields, LineError, RawRow, ReadError,
+    columns::{Column, Field},
+    lines::LineCounter,
+};
 
 /// Which delimiter a spreadsheet saves depends on its locale.
 const DELIMITERS: [u8; 4] = *b",;\t|";
 
-/// Reads a header and the rows below it. Skips blank rows, and the lines above the header, such as
-/// a title or Excel's `sep=;`.
-pub(super) fn read_csv(bytes: &[u8]) -> Result<Vec<RawRow>, LineError> {
-    let start = find_header(bytes)?;
-    let table = without_initial_spaces(&bytes[start.offset..], start.delimiter);
-    let lines_above = LineIndex::new(bytes).line_at(start.offset) - 1;
-    let mut reader = RowReader::new(&table, start.delimiter, lines_above);
+/// Reads a header, and passes each row below it to `visit`. Skips blank rows, and the lines above
+/// the header, such as a title or Excel's `sep=;`.
+pub(super) fn read_csv(
+    mut input: impl BufRead,
+    visit: &mut dyn FnMut(RawRow),
+) -> Result<(), ReadError> {
+    let start = find_header(&mut input)?;
+    let table = start.text.as_slice().chain(input);
+    let mut reader = RowReader::new(table, start.delimiter, start.lines);
 
     let Some(header) = reader.next_row()? else {
         let message = "the file is empty; create it with `oncegate keys list --format csv`";
-        return Err(LineError::new(1, message));
+        return Err(LineError::new(1, message).into());
     };
     let columns =
         read_header(&header.cells).map_err(|message| LineError::new(header.line, message))?;
 
-    let mut rows = Vec::new();
     while let Some(CsvRow { line, cells }) = reader.next_row()? {
         let fields = read_cells(&columns, &cells);
-        rows.push(RawRow { line, fields });
+        visit(RawRow { line, fields });
     }
-    Ok(rows)
+    Ok(())
 }
 
 struct CsvRow {
@@ -39,119 +45,172 @@ struct CsvRow {
     cells: csv::ByteRecord,
 }
 
-struct RowReader<'a> {
-    bytes: &'a [u8],
-    parser: csv::Reader<&'a [u8]>,
-    lines: LineIndex,
-    /// How many lines of the file precede `bytes`.
-    lines_above: usize,
+struct RowReader<R> {
+    parser: csv::Reader<ParserInput<R>>,
+    lines: LineCounter,
 }
 
-impl<'a> RowReader<'a> {
-    fn new(bytes: &'a [u8], delimiter: u8, lines_above: usize) -> Self {
+impl<R: Read> RowReader<R> {
+    fn new(input: R, delimiter: u8, lines: LineCounter) -> Self {
+        let input = ParserInput {
+            input,
+            delimiter,
+            is_quoted: false,
+            is_after_delimiter: false,
+            unparsed: VecDeque::new(),
+        };
+
         // The header is read like any other row. `flexible` lets rows differ in length, so that
         // `read_cells` can report each such row.
         let parser = csv::ReaderBuilder::new()
             .delimiter(delimiter)
             .has_headers(false)
             .flexible(true)
-            .from_reader(bytes);
-
-        Self {
-            bytes,
-            parser,
-            lines: LineIndex::new(bytes),
-            lines_above,
-        }
+            .from_reader(input);
+        Self { parser, lines }
     }
 
     /// Returns the next row that has a cell which is not blank, or `None` at the end of the file.
-    fn next_row(&mut self) -> Result<Option<CsvRow>, LineError> {
+    fn next_row(&mut self) -> Result<Option<CsvRow>, ReadError> {
         while let Some(row) = self.parse_row()? {
-            let is_blank = row.cells.iter().all(|cell| cell.trim_ascii().is_empty());
-            if !is_blank {
+            if !row.cells.iter().all(is_blank) {
                 return Ok(Some(row));
             }
         }
         Ok(None)
     }
 
-    fn parse_row(&mut self) -> Result<Option<CsvRow>, LineError> {
-        let start = self.offset();
+    fn parse_row(&mut self) -> Result<Option<CsvRow>, ReadError> {
+        let start = self.parser.position().byte();
         let mut cells = csv::ByteRecord::new();
-        let has_row = self
-            .parser
-            .read_byte_record(&mut cells)
-            .map_err(|error| LineError::new(self.line_at(start), error.to_string()))?;
-        if !has_row {
+        let result = self.parser.read_byte_record(&mut cells);
+        if !result.map_err(io::Error::from)? {
             return Ok(None);
         }
-        let end = self.offset();
+
+        let length = self.parser.position().byte() - start;
+        let unparsed = &mut self.parser.get_mut().unparsed;
+        let mut consumed = Vec::new();
+        unparsed.take(length).read_to_end(&mut consumed)?;
 
         // The parser has also consumed any empty lines before the row.
-        let consumed = self.bytes.get(start..end).unwrap_or_default();
         let text = consumed.trim_ascii_start();
-        let line = self.line_at(end - text.len());
+        self.lines.count(&consumed[..consumed.len() - text.len()]);
+        let line = self.lines.line();
+        self.lines.count(text);
 
         // The parser accepts an unclosed quote, and would read the following rows as part of one
         // cell. In valid CSV all quotes come in pairs, so an odd number reveals this.
-        if count_byte(b'"', text) % 2 == 1 {
+        if memchr::memchr_iter(b'"', text).count() % 2 == 1 {
             let message = "a double quote is not closed; write it as \"\" inside a quoted cell";
-            return Err(LineError::new(line, message));
+            return Err(LineError::new(line, message).into());
         }
         Ok(Some(CsvRow { line, cells }))
     }
-
-    fn line_at(&self, offset: usize) -> usize {
-        self.lines_above + self.lines.line_at(offset)
-    }
-
-    fn offset(&self) -> usize {
-        usize::try_from(self.parser.position().byte()).unwrap_or(self.bytes.len())
-    }
 }
 
-struct HeaderStart {
-    offset: usize,
+/// Removes the spaces that follow a delimiter outside of quotes. The csv crate would take them for
+/// a `body`, and would not recognize a quote after them.
+struct ParserInput<R> {
+    input: R,
     delimiter: u8,
+    is_quoted: bool,
+    is_after_delimiter: bool,
+    /// A copy of the bytes that the parser has read, but not yet returned as a row.
+    unparsed: VecDeque<u8>,
 }
 
-/// Finds the line and the delimiter that give the most required columns.
+impl<R: Read> Read for ParserInput<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        // A result of 0 means the end of the file, so a read of only spaces is repeated.
+        loop {
+            let length = self.input.read(buffer)?;
+
+            let mut kept = 0;
+            for index in 0..length {
+                let byte = buffer[index];
+                if byte == b' ' && self.is_after_delimiter {
+                    continue;
+                }
+                self.is_quoted ^= byte == b'"';
+                self.is_after_delimiter = byte == self.delimiter && !self.is_quoted;
+                buffer[kept] = byte;
+                kept += 1;
+            }
+
+            if kept > 0 || length == 0 {
+                self.unparsed.extend(&buffer[..kept]);
+                return Ok(kept);
+            }
+        }
+    }
+}
+
+/// The start of the table.
+struct TableStart {
+    /// The position of the header.
+    lines: LineCounter,
+    delimiter: u8,
+    /// The header, and what has been read after it.
+    text: Vec<u8>,
+}
+
+/// Reads up to the first record, and finds the line and the delimiter that give the most required
+/// columns. Of equal lines the last is the header, because a title may mention the columns too.
 ///
 /// # Errors
 /// Fails if a record comes before any header, as after sorting, because its verdict would be lost.
-fn find_header(bytes: &[u8]) -> Result<HeaderStart, LineError> {
-    let mut best = HeaderStart {
-        offset: 0,
+fn find_header(input: &mut impl BufRead) -> Result<TableStart, ReadError> {
+    let mut lines = LineCounter::default();
+    let mut start = TableStart {
+        lines,
         delimiter: b',',
+        text: Vec::new(),
     };
     let mut most_columns = 0;
 
-    let mut offset = 0;
-    for line in bytes.split_inclusive(|byte| b"\r\n".contains(byte)) {
-        if is_record(line) {
-            if most_columns > 0 {
-                break;
+    loop {
+        let line = read_line(input)?;
+        if line.is_empty() {
+            return Ok(start);
+        }
+
+        if is_record(&line) {
+            if most_columns == 0 {
+                let message = "no header with `id`, `attempt` and `verdict` is above this record; \
+                               start from `oncegate keys list --format csv`";
+                return Err(LineError::new(lines.line(), message).into());
             }
-            let message = "no header with `id`, `attempt` and `verdict` is above this record; \
-                           start from `oncegate keys list --format csv`";
-            let line = LineIndex::new(bytes).line_at(offset);
-            return Err(LineError::new(line, message));
+            start.text.extend(line);
+            return Ok(start);
         }
 
         for delimiter in DELIMITERS {
-            let columns = count_required_columns(line, delimiter);
-            if columns == REQUIRED_COLUMNS.len() {
-                return Ok(HeaderStart { offset, delimiter });
-            }
-            if columns > most_columns {
+            let columns = count_required_columns(&line, delimiter);
+            if columns > 0 && columns >= most_columns {
                 most_columns = columns;
-                best = HeaderStart { offset, delimiter };
+                start = TableStart {
+                    lines,
+                    delimiter,
+                    text: Vec::new(),
+                };
             }
         }
-        offset += line.len();
+        lines.count(&line);
+        start.text.extend(line);
     }
-    Ok(best)
+}
+
+/// Reads up to and including the next CR or LF. The result is empty at the end of the file.
+fn read_line(input: &mut impl BufRead) -> io::Result<Vec<u8>> {
+    let mut line = Vec::new();
+    for byte in input.bytes() {
+        line.push(byte?);
+        if matches!(line.last(), Some(b'\r' | b'\n')) {
+            break;
+        }
+    }
+    Ok(line)
 }
 
 /// Returns whether `line` has a record ID or an attempt, of which one may have been damaged.
@@ -163,64 +222,42 @@ fn is_record(line: &[u8]) -> bool {
 }
 
 fn count_required_columns(line: &[u8], delimiter: u8) -> usize {
-    let text = String::from_utf8_lossy(line).replace('"', "");
-    let is_present = |name: &&str| {
-        text.split(char::from(delimiter))
-            .any(|cell| cell.trim().eq_ignore_ascii_case(name))
-    };
-    REQUIRED_COLUMNS.into_iter().filter(is_present).count()
+    let text = String::from_utf8_lossy(line);
+    let cells = text.split(char::from(delimiter));
+    let fields: Vec<_> = cells.filter_map(Field::named).collect();
+
+    let required = Field::REQUIRED.iter();
+    required.filter(|field| fields.contains(field)).count()
 }
 
-/// Removes the spaces that follow a delimiter outside of quotes. The csv crate would take them for
-/// a `body`, and would not recognize a quote after them.
-fn without_initial_spaces(bytes: &[u8], delimiter: u8) -> Vec<u8> {
-    let mut kept = Vec::with_capacity(bytes.len());
-    let mut is_quoted = false;
-
-    for &byte in bytes {
-        if byte == b'"' {
-            is_quoted = !is_quoted;
-        }
-        let is_initial_space = byte == b' ' && !is_quoted && kept.last() == Some(&delimiter);
-        if !is_initial_space {
-            kept.push(byte);
-        }
-    }
-    kept
-}
-
-fn count_byte(byte: u8, text: &[u8]) -> usize {
-    memchr::memchr_iter(byte, text).count()
-}
-
-/// Returns the name of each column, or `None` for a column that is ignored.
-fn read_header(header: &csv::ByteRecord) -> Result<Vec<Option<&'static str>>, String> {
+fn read_header(header: &csv::ByteRecord) -> Result<Vec<Column>, String> {
     let mut columns = Vec::new();
+    let mut fields = Vec::new();
     for cell in header {
-        let mut known = REQUIRED_COLUMNS.into_iter().chain(OPTIONAL_COLUMNS);
-        let column = known.find(|name| cell.trim_ascii().eq_ignore_ascii_case(name.as_bytes()));
-        if let Some(name) = column
-            && columns.contains(&column)
-        {
-            return Err(format!(
-                "the header has two `{name}` columns; rename or remove one"
-            ));
+        let column = Column::named(&String::from_utf8_lossy(cell));
+        if let Column::Read(field) = column {
+            if fields.contains(&field) {
+                return Err(format!(
+                    "the header has two `{field}` columns; rename or remove one"
+                ));
+            }
+            fields.push(field);
         }
         columns.push(column);
     }
 
-    for name in REQUIRED_COLUMNS {
-        if !columns.contains(&Some(name)) {
+    for field in Field::REQUIRED {
+        if !fields.contains(&field) {
             return Err(format!(
-                "the header has no `{name}` column; start from `oncegate keys list --format csv`"
+                "the header has no `{field}` column; start from `oncegate keys list --format csv`"
             ));
         }
     }
     Ok(columns)
 }
 
-/// Returns the cells of the columns that are used. Only those must be UTF-8.
-fn read_cells(columns: &[Option<&str>], record: &csv::ByteRecord) -> Result<Fields, String> {
+/// Only the cells that are read must be UTF-8.
+fn read_cells(columns: &[Column], record: &csv::ByteRecord) -> Result<Fields, String> {
     if record.len() != columns.len() {
         return Err(format!(
             "expected {} cells as in the header, found {}",
@@ -229,14 +266,21 @@ fn read_cells(columns: &[Option<&str>], record: &csv::ByteRecord) -> Result<Fiel
         ));
     }
 
-    let mut object = Map::new();
+    let mut fields = Fields::default();
     for (column, cell) in columns.iter().zip(record) {
-        let Some(name) = *column else { continue };
-        let text = str::from_utf8(cell)
-            .map_err(|_| format!("`{name}` is not UTF-8; save the file as UTF-8"))?;
-        object.insert(name.to_owned(), json!(text));
+        match column {
+            Column::Read(field) => {
+                let text = str::from_utf8(cell)
+                    .map_err(|_| format!("`{field}` is not UTF-8; save the file as UTF-8"))?;
+                fields.set(*field, text.to_owned());
+            }
+            Column::Unknown(column) if !is_blank(cell) => fields.unknown.push(column.clone()),
+            Column::Unknown(_) | Column::Exported => {}
+        }
     }
+    Ok(fields)
+}
 
-    // Going through JSON reuses the `Deserialize` implementation that reads a JSON verdict file.
-    serde_json::from_value(Value::Object(object)).map_err(|error| error.to_string())
+fn is_blank(cell: &[u8]) -> bool {
+    cell.trim_ascii().is_empty()
 }

@@ -2,10 +2,12 @@
 
 use std::fs;
 
+use serde_json::json;
+
 use crate::support::{
     client::Req,
-    keys::{expect_summary, keys, records},
-    proxy::Proxy,
+    keys::{apply_verdicts, expect_failure, expect_success, expect_summary, keys, records},
+    proxy::{CliOutput, Proxy},
     scripts::execute_and_disconnect,
     upstream::{Script, Upstream},
 };
@@ -61,4 +63,132 @@ fn title_above_the_header_is_ignored() {
 fn separator_line_of_excel_is_ignored() {
     expect_clean_result("\u{FEFF}sep=;\r\n", ";");
     expect_clean_result("sep=|\r\n", "|");
+}
+
+#[test]
+fn title_that_mentions_the_columns_is_not_the_header() {
+    expect_clean_result("Fill in these columns, id, attempt, verdict\r\n", ",");
+    expect_clean_result("\"id, attempt, verdict\"\r\n\r\n", ";");
+    expect_clean_result("id,attempt,verdict\r\nChecked by Ann\r\n", ",");
+}
+
+/// Starts a proxy on which the payment `booked` has an unknown outcome.
+fn proxy_with_unknown_outcome(upstream: &Upstream) -> Proxy {
+    let proxy = Proxy::builder(upstream)
+        .defaults("reference = ['key', 'query:status']")
+        .start();
+    proxy.send(&booked());
+    proxy
+}
+
+fn booked() -> Req {
+    Req::post("/pay?status=new").auth("alice").key("booked")
+}
+
+fn apply_file(proxy: &Proxy, text: &str) -> CliOutput {
+    let file = proxy.config.dir().join("verdicts");
+    fs::write(&file, text).unwrap();
+
+    let path = file.to_str().unwrap();
+    keys(proxy, &["resolve", "--from", path, "--reason", "checked"])
+}
+
+/// Resolves the only record as executed, with these further `columns` and their `cells`.
+fn apply_executed(proxy: &Proxy, columns: &str, cells: &str) -> CliOutput {
+    let record = records(proxy, &[]).remove(0);
+    let [id, attempt] = ["id", "attempt"].map(|name| record[name].as_str().unwrap());
+    let text = format!(" I.D.,ATTEMPT,Verdict,{columns}\n{id},{attempt},executed,{cells}\n");
+    apply_file(proxy, &text)
+}
+
+fn expect_replay_with_type(proxy: &Proxy, upstream: &Upstream) {
+    let replay = proxy.send(&booked());
+    assert_eq!(replay.assert_replayed(201).text(), "paid");
+    assert_eq!(replay.header("content-type"), Some("text/x-receipt"));
+    assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
+fn case_spaces_and_hyphens_do_not_matter_in_a_name() {
+    for name in [
+        "Content-Type",
+        "Content Type",
+        "contentType",
+        "CONTENT\u{A0}TYPE",
+    ] {
+        let upstream = Upstream::start(execute_and_disconnect());
+        let proxy = proxy_with_unknown_outcome(&upstream);
+
+        let columns = format!("Status,Body,{name}");
+        let output = apply_executed(&proxy, &columns, "201,paid,text/x-receipt");
+
+        expect_summary(&output, 0, "1 resolved");
+        assert_eq!(output.stderr, "");
+        expect_replay_with_type(&proxy, &upstream);
+    }
+}
+
+#[test]
+fn members_are_named_like_columns() {
+    let upstream = Upstream::start(execute_and_disconnect());
+    let proxy = proxy_with_unknown_outcome(&upstream);
+    let mut record = records(&proxy, &[]).remove(0);
+    record["verdict"] = json!("executed");
+    record["Status"] = json!(201);
+    record["Content-Type"] = json!("text/x-receipt");
+
+    let mut misnamed = record.clone();
+    misnamed["response"] = json!({ "body": "paid" });
+    expect_failure(&apply_verdicts(&proxy, &[misnamed], &[]), 2, "\"response\"");
+
+    record["BODY"] = json!("paid");
+    expect_summary(&apply_verdicts(&proxy, &[record], &[]), 0, "1 resolved");
+    expect_replay_with_type(&proxy, &upstream);
+}
+
+#[test]
+fn values_of_an_unknown_column_are_never_dropped_in_silence() {
+    let upstream = Upstream::start(execute_and_disconnect());
+    let proxy = proxy_with_unknown_outcome(&upstream);
+
+    for (columns, field) in [
+        ("status,body,MIME type", "`content_type` is blank"),
+        ("status,body,Contnet-Type", "`content_type` is blank"),
+        ("status,Response body,content_type", "`body` is blank"),
+        ("HTTP status,body,content_type", "`status` is blank"),
+    ] {
+        let output = apply_executed(&proxy, columns, "201,paid,text/x-receipt");
+        expect_failure(&output, 2, field);
+    }
+
+    let output = apply_executed(
+        &proxy,
+        "status,body,content_type,Payment status,Checked by,Unused",
+        "201,paid,text/x-receipt,settled,Ann,",
+    );
+    expect_summary(&output, 0, "1 resolved");
+    assert_eq!(
+        output.stderr,
+        "warning: the column \"Checked by\" is unknown, so its values are ignored\n\
+         warning: the column \"Payment status\" is unknown, so its values are ignored\n"
+    );
+    expect_replay_with_type(&proxy, &upstream);
+}
+
+#[test]
+fn columns_of_an_export_get_no_warning() {
+    for (format, blank, filled) in [
+        ("csv", ",,booked,", ",executed,booked,"),
+        ("json", r#""verdict": """#, r#""verdict": "executed""#),
+    ] {
+        let upstream = Upstream::start(execute_and_disconnect());
+        let proxy = proxy_with_unknown_outcome(&upstream);
+        let export = expect_success(keys(&proxy, &["list", "--format", format]));
+        assert!(export.contains("query:status"), "{export}");
+
+        let output = apply_file(&proxy, &export.replace(blank, filled));
+
+        expect_summary(&output, 0, "1 resolved");
+        assert_eq!(output.stderr, "");
+    }
 }
