@@ -4,7 +4,11 @@ use std::io;
 
 use crate::{
     config::Diagnostics,
-    store::{OpenError, checks::id_settings::Mismatch},
+    store::{
+        OpenError,
+        checks::id_settings::{Mismatch, Refusal},
+    },
+    telemetry::log::with_sources,
 };
 
 /// A fatal error during startup or while running.
@@ -34,6 +38,20 @@ pub enum AppError {
     Internal(String),
 }
 
+impl AppError {
+    /// Returns the message for the log, after logging any list of changes that belongs to it.
+    pub(crate) fn log_details(&self) -> String {
+        if let Self::ConfigChanged(mismatch) = self {
+            return Self::ConfigChanged(mismatch.log_changes(log_refused_change)).to_string();
+        }
+        with_sources(self)
+    }
+}
+
+fn log_refused_change(change: &str) {
+    tracing::error!("{change}");
+}
+
 impl From<OpenError> for AppError {
     fn from(error: OpenError) -> Self {
         match error {
@@ -54,9 +72,30 @@ pub(super) enum ReloadError {
     /// The file cannot be read in time, or the running instance cannot apply it.
     #[error("{0}; {AFTER_REFUSAL}")]
     Rejected(String),
+    #[error("{reason}; {AFTER_REFUSAL}", reason = .0.reload_error())]
+    ConfigChanged(Mismatch),
+}
+
+impl From<Refusal> for ReloadError {
+    fn from(refusal: Refusal) -> Self {
+        match refusal {
+            Refusal::Mismatch(mismatch) => Self::ConfigChanged(mismatch),
+            Refusal::Other(reason) => Self::Rejected(reason),
+        }
+    }
 }
 
 impl ReloadError {
+    /// Returns the message for the log, after logging any list of changes that belongs to it.
+    pub(super) fn log_details(&self) -> String {
+        match self {
+            Self::ConfigChanged(mismatch) => {
+                Self::ConfigChanged(mismatch.log_changes(log_refused_change)).to_string()
+            }
+            Self::Invalid(_) | Self::Rejected(_) => self.to_string(),
+        }
+    }
+
     /// Returns the message for whoever requested the reload. Unlike `Display`, it includes the
     /// errors in the file.
     pub(super) fn with_diagnostics(&self) -> String {
@@ -66,7 +105,7 @@ impl ReloadError {
                 let rendered = diagnostics.render(use_color);
                 format!("{self}\n\n{}", rendered.trim_end())
             }
-            Self::Rejected(_) => self.to_string(),
+            Self::Rejected(_) | Self::ConfigChanged(_) => self.to_string(),
         }
     }
 }

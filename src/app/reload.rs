@@ -45,7 +45,10 @@ impl App {
         self.metrics.record_reload(result.is_ok());
         match &result {
             Ok(reloaded) => self.log_reloaded(source, reloaded),
-            Err(reason) => tracing::error!(file = source.name(), "not reloaded: {reason}"),
+            Err(error) => {
+                let reason = error.log_details();
+                tracing::error!(file = source.name(), "not reloaded: {reason}");
+            }
         }
 
         if let Some(request) = request {
@@ -186,7 +189,7 @@ impl App {
         id_check
             .reload(after_reload, &after_restart, accept_change)
             .await
-            .map_err(ReloadError::Rejected)
+            .map_err(ReloadError::from)
     }
 
     /// Applies a configuration that has passed all checks, and describes what has changed.

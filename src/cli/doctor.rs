@@ -249,15 +249,15 @@ fn to_text(findings: &[Finding]) -> String {
         .max()
         .unwrap_or_default();
 
+    // The further lines of a message start in its column.
+    let next_line = format!("\n{}", " ".repeat("fail  ".len() + check_width + 2));
+
     let mut text = String::new();
     for finding in findings {
         let padded_verdict = format!("{:<4}", verdict(finding.severity));
         text += &output::paint(color(finding.severity), &padded_verdict);
-        text += &format!(
-            "  {:<check_width$}  {}",
-            finding.check,
-            escaped(&finding.message)
-        );
+        let message = escaped(&finding.message).replace('\n', &next_line);
+        text += &format!("  {:<check_width$}  {message}", finding.check);
         if !finding.remedy.is_empty() {
             text += &format!(" -> {}", finding.remedy);
         }

@@ -92,7 +92,8 @@ pub(super) fn execute(args: Args) -> Result<Exit, CliError> {
     // The failure goes to the log. Returning it as `Err` would print it a second time, so this
     // returns `Ok` with its exit code.
     if let Err(failure) = &result {
-        tracing::error!(error = log::with_sources(failure), "fatal error, exiting");
+        let error = failure.log_details();
+        tracing::error!(error, "fatal error, exiting");
         return Ok(Exit::from(failure));
     }
     Ok(Exit::Ok)

@@ -24,7 +24,7 @@ pub(in crate::store) use self::stored::{check_migration, encode_copy, encode_fir
 pub(crate) use self::verdict::{ChangePermission, Mismatch};
 use self::{
     stored::{Comparison, compare, compare_replacing},
-    verdict::{NEW_STORE, NEW_STORE_REMEDY, Verdict, accepted, decide},
+    verdict::{NEW_STORE, NEW_STORE_REMEDY, Verdict, Warning, decide},
 };
 use super::{
     identity::{Identity, random_id},
@@ -51,6 +51,14 @@ enum CheckError {
     Store(StoreError),
 }
 
+/// Why [`IdCheck::reload`] has failed.
+#[derive(derive_more::From)]
+pub(crate) enum Refusal {
+    Mismatch(Mismatch),
+    /// The settings cannot be compared or saved.
+    Other(String),
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum StartupCheck {
     /// The store has not answered yet, so the check must be repeated with this permission.
@@ -62,7 +70,7 @@ struct Approval {
     /// The value that the store must hold, in which the approved settings are the accepted ones.
     value: Bytes,
     /// The warning to log once the store holds it.
-    warning: Option<String>,
+    warning: Option<Warning>,
 }
 
 /// One instance's check. The owner must keep polling [`watch`](Self::watch).
@@ -120,7 +128,7 @@ impl IdCheck {
         match self.check_and_save(&self.own, permission).await {
             Ok(warning) => {
                 if let Some(warning) = warning {
-                    tracing::warn!("{warning}");
+                    warning.log();
                 }
                 self.startup = StartupCheck::Passed;
                 suspensions.resume(SuspendReason::ConfigUnverified);
@@ -155,20 +163,20 @@ impl IdCheck {
         after_reload: IdSettings,
         after_restart: &IdSettings,
         accept_change: bool,
-    ) -> Result<Option<String>, String> {
+    ) -> Result<Option<String>, Refusal> {
         // The next restart must not change any record ID. Otherwise the reload would accept a file
         // with which oncegate may then refuse to start.
         if let Some(mismatch) = Mismatch::between(&after_reload, after_restart) {
-            return Err(mismatch.reload_error());
+            return Err(mismatch.into());
         }
 
         let mismatch = Mismatch::between(&self.own, &after_reload);
         let warning = if accept_change {
             // The store sees no change if another instance has already saved these settings.
             let of_store = self.save_accepted(&after_reload).await?;
-            of_store.or(mismatch.as_ref().map(accepted))
+            of_store.or(mismatch.map(Warning::Accepted))
         } else if let Some(mismatch) = mismatch {
-            return Err(mismatch.reload_error());
+            return Err(mismatch.into());
         } else if after_reload != self.own {
             // The settings can still differ, for example by a new route in shadow mode. They are
             // saved so that the store knows that this route has protected nothing. It can then
@@ -179,31 +187,31 @@ impl IdCheck {
         };
 
         if let Some(warning) = &warning {
-            tracing::warn!("{warning}");
+            warning.log();
         }
         self.own = after_reload;
-        Ok(warning)
+        Ok(warning.as_ref().map(Warning::to_string))
     }
 
-    async fn save_accepted(&self, settings: &IdSettings) -> Result<Option<String>, String> {
+    async fn save_accepted(&self, settings: &IdSettings) -> Result<Option<Warning>, Refusal> {
         if !settings.is_enforcing() {
-            return Err(NOTHING_TO_ACCEPT.to_owned());
+            return Err(NOTHING_TO_ACCEPT.to_owned().into());
         }
 
         let saved = self.check_and_save(settings, ChangePermission::RoutesOnly);
         saved.await.map_err(|error| match error {
-            CheckError::Mismatch(mismatch) => mismatch.reload_error(),
-            CheckError::Store(error) => format!(
+            CheckError::Mismatch(mismatch) => mismatch.into(),
+            CheckError::Store(error) => Refusal::Other(format!(
                 "cannot record the new settings in the store: {}. Try again when it is available",
                 with_sources(&error)
-            ),
+            )),
         })
     }
 
     async fn check_and_save_reloaded(
         &self,
         after_reload: &IdSettings,
-    ) -> Result<Option<String>, String> {
+    ) -> Result<Option<Warning>, Refusal> {
         // This is true if a route that did not enforce starts to, or is removed. The requests of a
         // removed route go to another one, which may enforce.
         let may_protect_more = after_reload.may_protect_more_than(&self.own);
@@ -221,11 +229,11 @@ impl IdCheck {
 
         match self.check_and_save(after_reload, permission).await {
             Ok(warning) => Ok(warning),
-            Err(CheckError::Mismatch(mismatch)) => Err(mismatch.reload_error()),
-            Err(CheckError::Store(error)) if may_protect_more => Err(format!(
+            Err(CheckError::Mismatch(mismatch)) => Err(mismatch.into()),
+            Err(CheckError::Store(error)) if may_protect_more => Err(Refusal::Other(format!(
                 "cannot compare the settings for record IDs with the store's: {}",
                 with_sources(&error)
-            )),
+            ))),
             // A reload that protects no additional requests is applied even while the store is
             // down. Its settings are then not saved.
             Err(CheckError::Store(_)) => Ok(None),
@@ -238,7 +246,7 @@ impl IdCheck {
         &self,
         settings: &IdSettings,
         permission: ChangePermission,
-    ) -> Result<Option<String>, CheckError> {
+    ) -> Result<Option<Warning>, CheckError> {
         if !settings.is_enforcing() {
             return Ok(None);
         }

@@ -582,8 +582,8 @@ impl Proxy {
         self.signal(Signal::HUP);
     }
 
-    /// Writes `config` to this instance's file and sends SIGHUP. Returns the log line if the reload
-    /// is refused.
+    /// Writes `config` to this instance's file and sends SIGHUP. If the reload is refused, returns
+    /// the lines that were logged meanwhile.
     pub fn reload(&self, config: &ProxyBuilder) -> Result<(), String> {
         let results = || {
             self.log_lines()
@@ -592,12 +592,13 @@ impl Proxy {
                 .collect::<Vec<_>>()
         };
         let before = results().len();
+        let earlier_lines = self.log_lines().len();
         std::fs::write(self.config.file(), config.toml()).unwrap();
         self.sighup();
         self.wait_until("the reload has finished", || results().len() > before);
         let line = results().swap_remove(before);
         if line.contains("not reloaded") {
-            Err(line)
+            Err(self.log_lines()[earlier_lines..].join("\n"))
         } else {
             Ok(())
         }

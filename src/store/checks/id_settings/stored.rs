@@ -8,7 +8,7 @@ use bytes::Bytes;
 use oncegate_core::routes::id_settings::IdSettings;
 use serde::{Deserialize, Serialize};
 
-use super::verdict::{Mismatch, Verdict};
+use super::verdict::{Changes, Mismatch, Verdict};
 use crate::store::checks::identity::Identity;
 
 /// The version of [`Stored`] that this release reads and writes.
@@ -65,9 +65,9 @@ impl Stored {
 
         match serde_json::from_slice::<Self>(value) {
             Ok(stored) if stored.minimum_reader == FORMAT_VERSION => Ok(stored),
-            Ok(_) | Err(_) => Err(Mismatch::StoreChanged(
+            Ok(_) | Err(_) => Err(Mismatch::StoreChanged(Changes(vec![
                 "the settings in the store are damaged".to_owned(),
-            )),
+            ]))),
         }
     }
 

@@ -1,5 +1,7 @@
 //! Decides whether an instance may use its ID settings, given how they relate to the stored ones.
 
+use std::fmt;
+
 use oncegate_core::routes::id_settings::IdSettings;
 
 use crate::store::checks::identity::Mark;
@@ -8,6 +10,9 @@ const CONSEQUENCE: &str = "A retry of an earlier request whose record ID changes
 
 const NEEDLESS_FLAG: &str =
     "the store already has these settings; omit --accept-config-change on the next deploy";
+
+/// The log drops lines if too many are queued, and the last one says what to do.
+const MAX_LOGGED_CHANGES: usize = 100;
 
 /// The warning about a store that has no settings yet. One that has lost them looks the same.
 pub(super) const NEW_STORE: &str = "the store is new, which is normal when you first enforce";
@@ -28,16 +33,49 @@ pub(crate) enum ChangePermission {
     Allowed,
 }
 
+/// The differences between two sets of settings.
+#[derive(Clone, Debug)]
+pub struct Changes(pub(super) Vec<String>);
+
+impl fmt::Display for Changes {
+    /// Continues a sentence after its colon, and ends it. Several changes get one line each.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0.as_slice() {
+            [change] => write!(f, " {change}. "),
+            changes => write!(f, "\n  {}\n", changes.join("\n  ")),
+        }
+    }
+}
+
+impl Changes {
+    fn log_each(&self, log: fn(&str)) -> Self {
+        let count = self.0.len();
+        if count == 1 {
+            return self.clone();
+        }
+
+        for change in self.0.iter().take(MAX_LOGGED_CHANGES) {
+            log(change);
+        }
+        let summary = if count <= MAX_LOGGED_CHANGES {
+            format!("{count} changes, logged above")
+        } else {
+            format!("{count} changes, of which the first {MAX_LOGGED_CHANGES} are logged above")
+        };
+        Self(vec![summary])
+    }
+}
+
 /// Why this instance's settings cannot be used with those in the store.
-#[derive(Debug, thiserror::Error)]
+#[derive(Clone, Debug, thiserror::Error)]
 pub enum Mismatch {
-    /// The routes or `[defaults]` derive different record IDs. The text lists the differences.
-    #[error("the configuration changes record IDs: {0}. {CONSEQUENCE}")]
-    RoutesChanged(String),
+    /// The routes or `[defaults]` derive different record IDs.
+    #[error("the configuration changes record IDs:{0}{CONSEQUENCE}")]
+    RoutesChanged(Changes),
     /// `[store]` derives different record IDs, or may do so because the stored settings are
-    /// damaged. The text lists all differences, or reports the damage.
-    #[error("the configuration changes record IDs: {0}. {CONSEQUENCE}")]
-    StoreChanged(String),
+    /// damaged. The list has all differences, or reports the damage.
+    #[error("the configuration changes record IDs:{0}{CONSEQUENCE}")]
+    StoreChanged(Changes),
     /// The stored settings need a newer release of oncegate. `--accept-config-change` does not
     /// override this, because the running release may derive other record IDs from the same
     /// configuration.
@@ -80,17 +118,27 @@ impl Mismatch {
 
     /// Returns how `new` can change the record IDs of `old`, if it can.
     pub(super) fn between(old: &IdSettings, new: &IdSettings) -> Option<Self> {
-        let changes = new.changes_from(old).join("; ");
+        let changes = new.changes_from(old);
         if changes.is_empty() {
             None
         } else if new.has_same_store(old) {
-            Some(Self::RoutesChanged(changes))
+            Some(Self::RoutesChanged(Changes(changes)))
         } else {
-            Some(Self::StoreChanged(changes))
+            Some(Self::StoreChanged(Changes(changes)))
         }
     }
 
-    pub(super) fn reload_error(&self) -> String {
+    /// Prepares the mismatch for the log, where an event is one short line. Passes each of several
+    /// changes to `log`, and returns a copy that only counts them.
+    pub(crate) fn log_changes(&self, log: fn(&str)) -> Self {
+        match self {
+            Self::RoutesChanged(changes) => Self::RoutesChanged(changes.log_each(log)),
+            Self::StoreChanged(changes) => Self::StoreChanged(changes.log_each(log)),
+            Self::NewerRelease { .. } | Self::Moving | Self::Moved => self.clone(),
+        }
+    }
+
+    pub(crate) fn reload_error(&self) -> String {
         let remedy = match self {
             Self::RoutesChanged(_) => "run `oncegate reload --accept-config-change`",
             Self::StoreChanged(_) => "restart with --accept-config-change",
@@ -130,39 +178,56 @@ pub(super) enum Verdict {
 pub(super) fn decide(
     verdict: Verdict,
     permission: ChangePermission,
-) -> Result<Option<String>, Mismatch> {
+) -> Result<Option<Warning>, Mismatch> {
     use ChangePermission::{Allowed, Denied, RevertOnly, RoutesOnly};
 
     let warning = match (verdict, permission) {
-        (Verdict::New, Denied | RevertOnly | RoutesOnly | Allowed) => {
-            format!("{NEW_STORE}; {NEW_STORE_REMEDY}")
-        }
+        (Verdict::New, Denied | RevertOnly | RoutesOnly | Allowed) => Warning::NewStore,
 
         (Verdict::Same, Denied | RevertOnly | RoutesOnly) => return Ok(None),
-        (Verdict::Same, Allowed) => NEEDLESS_FLAG.to_owned(),
+        (Verdict::Same, Allowed) => Warning::NeedlessFlag,
 
         (Verdict::Revert(mismatch) | Verdict::Incompatible(mismatch), RoutesOnly) => {
             let Mismatch::RoutesChanged(_) = mismatch else {
                 return Err(mismatch);
             };
-            accepted(&mismatch)
+            Warning::Accepted(mismatch)
         }
 
         (Verdict::Revert(mismatch), Denied) => return Err(mismatch),
-        (Verdict::Revert(mismatch), RevertOnly | Allowed) => {
-            format!("returning to the previous settings: {mismatch}")
-        }
+        (Verdict::Revert(mismatch), RevertOnly | Allowed) => Warning::Reverted(mismatch),
 
         (Verdict::Incompatible(mismatch), Denied | RevertOnly) => return Err(mismatch),
         (Verdict::Incompatible(mismatch @ Mismatch::NewerRelease { .. }), Allowed) => {
             return Err(mismatch);
         }
-        (Verdict::Incompatible(mismatch), Allowed) => accepted(&mismatch),
+        (Verdict::Incompatible(mismatch), Allowed) => Warning::Accepted(mismatch),
     };
     Ok(Some(warning))
 }
 
-/// Returns the warning about a change that the operator has accepted.
-pub(super) fn accepted(mismatch: &Mismatch) -> String {
-    format!("accepted by --accept-config-change: {mismatch}")
+/// What an operator should know about settings that an instance may use.
+#[derive(derive_more::Display)]
+pub(super) enum Warning {
+    #[display("{}; {}", NEW_STORE, NEW_STORE_REMEDY)]
+    NewStore,
+    #[display("{}", NEEDLESS_FLAG)]
+    NeedlessFlag,
+    #[display("returning to the previous settings: {_0}")]
+    Reverted(Mismatch),
+    #[display("accepted by --accept-config-change: {_0}")]
+    Accepted(Mismatch),
+}
+
+impl Warning {
+    pub(super) fn log(&self) {
+        let log_change = |change: &str| tracing::warn!("{change}");
+        let summary = match self {
+            Self::NewStore => Self::NewStore,
+            Self::NeedlessFlag => Self::NeedlessFlag,
+            Self::Reverted(mismatch) => Self::Reverted(mismatch.log_changes(log_change)),
+            Self::Accepted(mismatch) => Self::Accepted(mismatch.log_changes(log_change)),
+        };
+        tracing::warn!("{summary}");
+    }
 }

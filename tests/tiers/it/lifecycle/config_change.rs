@@ -5,7 +5,7 @@ use crate::support::{
     backend::Backend,
     client::Req,
     encryption::{HASH_KEY, KEY, OTHER, with_keys},
-    proxy::{Proxy, ProxyBuilder},
+    proxy::{Proxy, ProxyBuilder, run_cli},
     upstream::{Script, Upstream},
 };
 
@@ -89,6 +89,50 @@ fn each_setting_is_refused_by_a_reload_and_at_startup() {
         );
         expect_refused(&after, &change);
     }
+}
+
+#[test]
+fn each_of_many_changes_has_its_own_line() {
+    const ROUTES: usize = 30;
+    let upstream = Upstream::payments();
+    let builder = Backend::Embedded.proxy(&upstream);
+    let with_routes = |line: &str| {
+        (0..ROUTES).fold(builder.clone(), |builder, number| {
+            builder.route(&format!("name = 'r{number}'\npath = '/r{number}'\n{line}"))
+        })
+    };
+    let (before, after) = (with_routes(""), with_routes(PARTNER));
+    let expect_list = |text: &str| {
+        let changes = text.lines().filter(|line| line.contains("`scope` changes"));
+        assert_eq!(changes.count(), ROUTES, "{text}");
+        assert!(text.contains("can execute again"), "{text}");
+    };
+    let expect_events = |log: &str| {
+        expect_list(log);
+        assert!(log.contains("30 changes, logged above"), "{log}");
+        for line in log.lines() {
+            serde_json::from_str::<serde_json::Value>(line).unwrap();
+            assert!(!line.contains("\\n"), "{line}");
+        }
+    };
+
+    let proxy = before.start();
+    let refused = proxy.reload_command(&after.toml(), &[]);
+    assert_eq!(refused.code, 78);
+    expect_list(&refused.stderr);
+    proxy.wait_log_text("reload --accept-config-change");
+    expect_events(&proxy.log_text());
+    drop(proxy);
+
+    expect_events(&expect_refused(&after, "route `r29`"));
+    expect_list(&run_cli(&["doctor", "--config", after.file().to_str().unwrap()]).stdout);
+
+    let proxy = before.start();
+    let accepted = proxy.reload_command(&after.toml(), &[ACCEPT_FLAG]);
+    assert_eq!(accepted.code, 0);
+    expect_list(&accepted.stderr);
+    proxy.wait_event("reloaded");
+    expect_events(&proxy.log_text());
 }
 
 #[test]
