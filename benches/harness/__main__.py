@@ -6,7 +6,7 @@ import signal
 import sys
 
 from . import BenchmarkError
-from .commands import compare, credentials, deploy, listing, migrate, ports, postgres, scaling, sizes, train
+from .commands import compare, credentials, deploy, listing, migrate, ports, postgres, scaling, sizes, train, verdicts
 
 COMMANDS = {
     "compare": compare,
@@ -16,6 +16,7 @@ COMMANDS = {
     "postgres": postgres,
     "migrate": migrate,
     "listing": listing,
+    "verdicts": verdicts,
     "deploy": deploy,
     "ports": ports,
     "train": train,

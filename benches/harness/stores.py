@@ -73,13 +73,21 @@ class Embedded(Store):
         with contextlib.closing(sqlite3.connect(self.file)) as database:
             return database.execute("SELECT count(*) FROM records").fetchone()[0]
 
-    def copy_record(self, copies):
+    def copy_record(self, copies, unique=b""):
+        """Each copy has random digits in place of `unique`, which is text in the record, such as a reference."""
+
+        def vary(part, new_id):
+            return part and part.replace(unique, new_id.hex()[: len(unique)].encode())
+
         with contextlib.closing(sqlite3.connect(self.file)) as database, database:
             database.execute("PRAGMA cache_size = -200000")
             [(*columns, head, tail)] = database.execute("SELECT state, updated_at, expires_at, head, tail FROM records")
 
             ids = (os.urandom(32) for _ in range(copies))
-            rows = ((new_id, *columns, head[:34] + new_id[:16] + head[50:], tail) for new_id in ids)
+            rows = (
+                (new_id, *columns, head[:34] + new_id[:16] + vary(head[50:], new_id), vary(tail, new_id))
+                for new_id in ids
+            )
             database.executemany("INSERT INTO records VALUES (?, ?, ?, ?, ?, ?)", rows)
 
 
