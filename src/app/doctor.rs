@@ -22,7 +22,7 @@ pub(crate) use crate::store::{
 use crate::{
     admin::token_file::{TokenFile, TokenFileError},
     config::Settings,
-    proxy::protect::forward_auth::{StrangerLookup, look_up_stranger},
+    proxy::protect::forward_auth::stranger::{StrangerLookup, look_up_stranger},
     runtime::descriptors,
     store::{
         self, Location,

@@ -1,12 +1,10 @@
 //! Asks the upstream who the caller is (`scope = ["forward-auth"]`), and caches the answer briefly.
 
+pub(crate) mod stranger;
+
 use std::{borrow::Cow, collections::HashMap, time::Duration};
 
-use bytes::Bytes;
-use http::{
-    HeaderMap, HeaderName, HeaderValue, Request, StatusCode, header, request::Parts, response,
-};
-use http_body_util::{BodyExt, Limited};
+use http::{HeaderMap, HeaderValue, StatusCode, header, request::Parts, response};
 use oncegate_core::{
     idempotency::{
         FieldSource, IdentityFailure, Message, Rejection,
@@ -14,29 +12,18 @@ use oncegate_core::{
             caller::{self, UpstreamIdentity},
             digest::Digest,
         },
-        policy::{AuthorizeRequest, ForwardAuth},
+        policy::ForwardAuth,
     },
     routes::Route,
 };
 use parking_lot::Mutex;
-use tokio::time::timeout;
 
 use super::auth_request::{self, AuthError, AuthResponse};
 use crate::{
-    BoxError,
     fault::{Fault, LookupKind},
-    proxy::{
-        body,
-        error::LoggedOut,
-        passthrough,
-        random::{random_pseudonym, random_token},
-        request::RequestContext,
-    },
+    proxy::{error::LoggedOut, request::RequestContext},
     runtime::boot_time::BootTime,
-    upstream::{
-        self, CheckAnswer, Destination, LastAddress, Upstream,
-        headers::{ClientHop, PeerKind, RequestKind, rewrite_request},
-    },
+    upstream::{CheckAnswer, Destination},
 };
 
 /// The largest response body that is searched for an ID or passed on as a denial.
@@ -175,115 +162,6 @@ fn confirms_outage(
         ) => true,
         Err(AuthError::Overloaded | AuthError::Draining) => false,
     }
-}
-
-/// The response of an endpoint to a credential that belongs to nobody.
-pub(crate) enum StrangerLookup {
-    Identified,
-    Refused(StatusCode),
-    /// This may come from a wrong path or host, a gateway or a rate limit.
-    Inconclusive(StatusCode),
-    /// The lookup did not reach the endpoint, for a reason that a health check can have too.
-    Failed(CheckAnswer),
-}
-
-/// Sends one lookup with an invented credential. `routes` has the settings of all routes that share
-/// the endpoint, and an empty `authority` stands for the upstream's. The credential is also sent in
-/// `more_headers`.
-///
-/// Only `oncegate doctor` may call this, because an API may ban the address that it comes from.
-///
-/// # Errors
-/// Fails if the lookup cannot be sent, its body cannot be read, or `response_timeout` passes.
-pub(crate) async fn look_up_stranger(
-    api: &upstream::Settings,
-    authority: &str,
-    endpoint: &AuthorizeRequest,
-    routes: &[&ForwardAuth],
-    more_headers: &[&HeaderName],
-) -> Result<StrangerLookup, BoxError> {
-    let token = hex::encode(random_token().0);
-    let (mut head, ()) = Request::new(()).into_parts();
-    head.method = endpoint.method.clone();
-    head.uri = endpoint.target.clone().into();
-    for settings in routes {
-        for name in &settings.headers {
-            head.headers.try_insert(name, token.parse()?)?;
-        }
-        negotiate_body(&mut head, settings)?;
-    }
-    for &name in more_headers {
-        head.headers.try_insert(name, token.parse()?)?;
-    }
-    let bearer = format!("Bearer {token}").parse()?;
-    head.headers.try_insert(header::AUTHORIZATION, bearer)?;
-
-    let hop = ClientHop {
-        peer: None,
-        kind: PeerKind::Untrusted,
-        // A redirect to HTTPS would hide the answer.
-        scheme: "https",
-        authority,
-        pseudonym: &random_pseudonym(),
-        version: head.version,
-    };
-    let head = rewrite_request(head, &hop, RequestKind::Protected, api)?;
-    let request = Box::new(Request::from_parts(head, body::full(Bytes::new())));
-
-    let upstream = Upstream::new(api.clone());
-    let address = LastAddress::default();
-    let exchange = async {
-        let sent = passthrough::send(&upstream, None, &Destination::Any, &address, request).await;
-        let (head, body) = match sent {
-            Ok(received) => received.response.into_parts(),
-            Err(error) if error.is_unprocessed() => return Err(BoxError::from(error)),
-            Err(_) => return Ok(StrangerLookup::Failed(CheckAnswer::ConnectionLost)),
-        };
-        if CheckAnswer::of_response(&head) == CheckAnswer::Loop {
-            return Ok(StrangerLookup::Failed(CheckAnswer::Loop));
-        }
-
-        let is_id_in_body = routes.iter().any(|settings| settings.identity.reads_body());
-        let body = if head.status.is_success() && is_id_in_body {
-            let limited = Limited::new(body, MAX_BODY_BYTES as usize);
-            limited.collect().await?.to_bytes()
-        } else {
-            Bytes::new()
-        };
-
-        let is_refusal = match head.status.as_u16() {
-            401 | 422 => true,
-            // Rails refuses an unknown `Host` with such a page, as Django does with 400.
-            403 if authority.is_empty() && is_html(&head) => false,
-            403 => true,
-            // Any path may get an empty page, or a redirect that corrects its host or its slash.
-            200..=299 if body.is_empty() && is_html(&head) => false,
-            300..=399 if !auth_request::leads_to_another_path(&head, endpoint) => false,
-            _ => routes
-                .iter()
-                .any(|settings| logged_out_cause(&head, &body, settings).is_some()),
-        };
-
-        let has_identity = routes
-            .iter()
-            .any(|settings| read_identity(&head, &body, settings).is_ok());
-
-        Ok(if has_identity {
-            StrangerLookup::Identified
-        } else if is_refusal {
-            StrangerLookup::Refused(head.status)
-        } else {
-            StrangerLookup::Inconclusive(head.status)
-        })
-    };
-    timeout(api.response_timeout, exchange)
-        .await
-        .map_err(|_| AuthError::TimedOut)?
-}
-
-fn is_html(head: &response::Parts) -> bool {
-    let content_type = head.headers.get(header::CONTENT_TYPE);
-    content_type.is_some_and(|value| value.as_bytes().starts_with(b"text/html"))
 }
 
 /// If the ID is in the response body, asks for an uncompressed body in the format that
