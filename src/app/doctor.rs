@@ -139,7 +139,7 @@ async fn check_health_uri(settings: &upstream::Settings) -> Vec<Finding> {
 }
 
 const LOOKUP_REMEDY: &str = "make the endpoint answer 401 to an invalid credential, or choose \
-    another GET that needs a login and names the user; if there is none, see \
+    another request that needs a login and names the user; if there is none, see \
     docs/guides/caller-scope.md#globally-unique-keys";
 
 /// What a lookup without a client has of the headers in `caller_headers.from_body`.
@@ -185,22 +185,24 @@ async fn check_forward_auth(settings: &Settings) -> Vec<Finding> {
             let host = pattern
                 .filter(|host| !host.starts_with('*'))
                 .or_else(|| public_origin.map(|origin| origin.authority.to_string()));
-            let endpoint = (auth.request.to_string(), host.unwrap_or_default());
-            endpoints
-                .entry(endpoint)
-                .or_default()
-                .push((auth, &route.policy.scope));
+            let body = auth.body.as_ref().map(ToString::to_string);
+            let endpoint = (auth.request.to_string(), host.unwrap_or_default(), body);
+            endpoints.entry(endpoint).or_default().push((auth, route));
         }
     }
 
     let mut findings = Vec::new();
-    for ((mut name, host), routes) in endpoints {
-        let (routes, scopes): (Vec<_>, Vec<_>) = routes.into_iter().unzip();
+    for ((mut name, host, body), routes) in endpoints {
+        let (auth, first_route) = routes[0];
+        let policies = Vec::from_iter(routes.iter().map(|(_, route)| &route.policy));
+        let scopes = Vec::from_iter(policies.iter().map(|policy| &policy.scope));
         let MappedHeaders { invented, missing } = MappedHeaders::of(&scopes);
 
-        let endpoint = &routes[0].request;
-        let lookup =
-            look_up_stranger(&settings.upstream, &host, endpoint, &routes, &invented).await;
+        let lookup = look_up_stranger(&settings.upstream, &host, auth, &policies, &invented).await;
+        // Lookups by POST may differ only in their bodies.
+        if body.is_some() {
+            name += &format!(" of route `{}`", first_route.name);
+        }
         if !host.is_empty() {
             name += &format!(" on {host}");
         }

@@ -7,7 +7,10 @@ use http::{Request, request::Parts};
 use oncegate_core::{
     idempotency::{
         FieldSource, IdempotencyKey, RecordId, RequestHead, StoredBody, StoredResponse, WallMillis,
-        policy::probe_plan::{Placeholder, escape},
+        policy::{
+            json_template::json_string,
+            probe_plan::{Placeholder, escape},
+        },
         record::FirstAttempt,
     },
     routes::Route,
@@ -127,7 +130,7 @@ impl SampleProbe<'_> {
         subject
     }
 
-    /// Returns the credentials that the probe's URL can contain, both escaped and unescaped. They
+    /// Returns the credentials that the probe's URL or body can contain, escaped or not. They
     /// are redacted from the steps, which can quote that URL, for example as part of a redirect.
     fn credentials(&self, values: &HashMap<Placeholder, String>) -> Vec<String> {
         let mut credentials = self.query_credentials();
@@ -142,7 +145,11 @@ impl SampleProbe<'_> {
         credentials
             .into_iter()
             .filter(|credential| !credential.is_empty())
-            .flat_map(|credential| [escape(&credential), credential])
+            .flat_map(|credential| {
+                let quoted = json_string(&credential);
+                let in_json = quoted[1..quoted.len() - 1].to_owned();
+                [escape(&credential), in_json, credential]
+            })
             .collect()
     }
 

@@ -152,7 +152,13 @@ fn send_probe(
     let mut text = String::new();
     for step in &steps {
         // A step may quote a response of several lines.
-        let line = printable(&step.replace(char::is_whitespace, " "));
+        let line = printable(
+            &settings
+                .routes
+                .expansions
+                .conceal(step)
+                .replace(char::is_whitespace, " "),
+        );
 
         // The padding aligns the step with the values in the explanation above it.
         text += &format!("probe        {line}\n");

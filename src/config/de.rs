@@ -17,6 +17,9 @@ use super::{
     value::NO_SPAN,
 };
 
+/// The tables whose keys the user chooses. Each replaces the inherited table as a whole.
+const REPLACING_TABLES: [&str; 5] = ["match", "from_body", "body", "response", "error_json"];
+
 /// Returns a configuration in which every key has its built-in default.
 pub(super) fn default_file() -> ConfigFile {
     deserialize(&FILE_DEFAULTS).expect("declared defaults are valid")
@@ -69,11 +72,9 @@ fn merge<'i>(table: &DeTable<'i>, base: &DeTable<'i>, sink: &Sink) -> DeTable<'i
         let value = if let DeValue::Table(nested) = written.get_ref()
             && !sink.rejected.contains(&written.span())
         {
-            // The user chooses the keys of `probe.match` and `caller_headers.from_body`, so each
-            // replaces the inherited table.
             let base = inherited
                 .and_then(DeValue::as_table)
-                .filter(|_| !matches!(&**key.get_ref(), "match" | "from_body"));
+                .filter(|_| !REPLACING_TABLES.contains(&&**key.get_ref()));
             DeValue::Table(merge(nested, base.unwrap_or(&DeTable::new()), sink))
         } else if !sink.has_rejected_part(written) {
             written.get_ref().clone()

@@ -7,7 +7,7 @@ use super::sink::Sink;
 
 /// The ID settings whose values are free text. A route's are named without a section. The other ID
 /// settings choose among fixed words, such as `true`, which messages need for other purposes.
-const TEXT_SETTINGS: [&str; 14] = [
+const TEXT_SETTINGS: [&str; 15] = [
     "caller_headers.from_body",
     "fingerprint.headers",
     "fingerprint.ignore",
@@ -23,6 +23,8 @@ const TEXT_SETTINGS: [&str; 14] = [
     "store.namespace",
     // This is no ID setting, but it often repeats `forward_auth.request`.
     "replay.authorize",
+    // This is none either, but `explain --probe` prints it, and it may have a key of the API.
+    "probe.body",
 ];
 
 /// A message may quote a part of a setting, so the value of a reference is also concealed by

@@ -136,11 +136,11 @@ impl Sink {
     /// Returns the request in `setting`, which is then displayed with its `${…}` references.
     pub(super) fn request(
         &self,
-        setting: &Located<Option<AuthorizeRequest>>,
+        setting: &Located<Option<impl Clone + Into<AuthorizeRequest>>>,
     ) -> Option<AuthorizeRequest> {
         Some(AuthorizeRequest {
             written: self.written(setting),
-            ..setting.value.clone()?
+            ..setting.value.clone()?.into()
         })
     }
 

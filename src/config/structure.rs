@@ -16,6 +16,7 @@ use super::{
     schema::{SCHEMA, all_keys, is_integer_or_boolean, keys, nested_keys, route_schema, with_type},
     sink::Sink,
     suggest::{closest_match, quoted_list},
+    types::json_table,
     value::parser,
 };
 
@@ -48,7 +49,9 @@ fn check_value(value: &Spanned<DeValue<'_>>, schema: &Value, path: &str, sink: &
         return;
     };
 
-    if let Some(list) = value.get_ref().as_array() {
+    if json_table::is_schema(form) {
+        json_table::check(value, path, sink);
+    } else if let Some(list) = value.get_ref().as_array() {
         for element in list {
             check_value(element, &form["items"], path, sink);
         }

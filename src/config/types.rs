@@ -6,6 +6,7 @@ mod choice;
 pub(super) mod encryption_key;
 pub(super) mod fields;
 mod http_values;
+pub(super) mod json_table;
 mod jwks_location;
 mod key_source;
 mod origin;
@@ -22,7 +23,7 @@ pub(super) use self::{
     address::LookupService,
     bounded::{BoundedDuration, BoundedInt, BoundedSize, ReplicaCount, UNLIMITED_SIZE},
     choice::{WhenInFlight, WhenUnknown},
-    http_values::{ConflictStatus, MismatchStatus},
+    http_values::{ConflictStatus, LookupRequest, MismatchStatus},
     jwks_location::JwksLocation,
     origin::Origin,
     pem::{Pem, PemSource},

@@ -6,7 +6,8 @@ use http::{HeaderMap, StatusCode, request::Parts};
 use oncegate_core::{
     idempotency::{
         HeaderList, NotStored, Overload, Policy, Rejection, UnknownReason, WallMillis,
-        policy::OnUnknown, protocol::rejection::retry_after,
+        policy::{OnUnknown, json_template::JsonTemplate},
+        protocol::rejection::retry_after,
     },
     routes::Route,
 };
@@ -136,7 +137,14 @@ impl ProxyError {
             observations.record_rejected(problem.kind);
         }
 
-        problem_reply(problem, &context.config, request, upload, access)
+        problem_reply(
+            problem,
+            &context.config,
+            context.error_json.as_deref(),
+            request,
+            upload,
+            access,
+        )
     }
 
     /// Returns whether the report counts the request as rejected. Cancellations have their own
@@ -301,6 +309,7 @@ fn response_truncated(
 pub(super) async fn problem_reply(
     problem: Problem,
     config: &ConfigSnapshot,
+    error_json: Option<&JsonTemplate>,
     request: &Parts,
     upload: &mut impl Upload,
     access: &mut AccessLog,
@@ -318,7 +327,7 @@ pub(super) async fn problem_reply(
 
     let status = problem.idempotency_status;
     let format = ProblemFormat::for_request(&request.headers);
-    let mut response = problem.into_response(format, &config.settings);
+    let mut response = problem.into_response(format, error_json, &config.settings);
     discard_upload(request, upload, unread, response.headers_mut()).await;
     Reply {
         response,

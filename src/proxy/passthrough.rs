@@ -99,7 +99,7 @@ pub(super) async fn forward(
         Err(error) => {
             let problem = Problem::protocol_error(error);
             access.set_problem(&problem);
-            let response = problem.into_response(context.problem_format, &context.config.settings);
+            let response = context.problem_response(problem);
             return ForwardResult {
                 response,
                 outcome: ForwardOutcome::NotSent,
@@ -352,7 +352,7 @@ fn problem_response(
 
     // HTTP/2 does not allow a `Connection` header (RFC 9113 §8.2.2).
     let must_close = problem.close && context.inbound.parts.version != Version::HTTP_2;
-    let mut response = problem.into_response(context.problem_format, &context.config.settings);
+    let mut response = context.problem_response(problem);
     if must_close {
         let close = HeaderValue::from_static("close");
         response.headers_mut().insert(header::CONNECTION, close);

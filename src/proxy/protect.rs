@@ -1,7 +1,7 @@
 //! Handles a protected request: one with an idempotency key on an enforcing route.
 
 mod acquire;
-pub(super) mod auth_request;
+pub(crate) mod auth_request;
 mod claim;
 mod execute;
 pub(crate) mod forward_auth;
@@ -49,7 +49,6 @@ use super::{
 };
 use crate::{
     answer::IdempotencyStatus,
-    fault::{Cause, LookupKind},
     store::StoreError,
     telemetry::metrics::RouteEvent,
     upstream::{TrialResult, WaitState, headers::RequestKind},
@@ -108,9 +107,10 @@ async fn run(
     let caller = loop {
         match identify(context, route, body, &wait.destination(upstream), access).await {
             Ok(Identified::Caller(caller)) => break caller,
-            Ok(Identified::Denied(response)) => {
-                access.cause = Some(Cause::no_fault("was denied").about(LookupKind::ForwardAuth));
-                return Ok(Box::pin(deny(context, *response, upload)).await);
+            Ok(Identified::Denied(response, cause)) => {
+                access.cause = Some(cause);
+                let denying = deny(context, route, key, *response, upload, parsed, access);
+                return Ok(Box::pin(denying).await?);
             }
             Ok(Identified::LoggedOut(logged_out)) => return Err(logged_out.into()),
             Err(Rejection::UpstreamUnreachable) => {
@@ -222,14 +222,31 @@ async fn wait_to_identify(
 }
 
 /// Passes on the response with which the upstream has denied the `forward-auth` request.
-async fn deny(context: &RequestContext, response: AuthResponse, upload: &mut impl Upload) -> Reply {
+async fn deny(
+    context: &RequestContext,
+    route: &Arc<Route>,
+    key: &IdempotencyKey,
+    mut response: AuthResponse,
+    upload: &mut impl Upload,
+    mut parsed: Option<Box<ParsedBody>>,
+    access: &mut AccessLog,
+) -> Result<Reply, Rejection> {
+    // The answer to a lookup by POST has the template's `id`, which a JSON-RPC client would discard.
+    let lookup = route.policy.scope.forward_auth.as_ref();
+    if lookup.is_some_and(|auth| auth.body.is_some()) && route.policy.fingerprint.echo.is_some() {
+        parse_early(context, route, key, upload, &mut parsed, access).await?;
+        if let Some(echo) = parsed.and_then(|body| body.echo) {
+            response.apply_echo(&echo, &context.proxy).await?;
+        }
+    }
+
     let mut reply = response.into_denial(context);
 
     let request = &context.inbound.parts;
     let reply_headers = reply.response.headers_mut();
     discard_upload(request, upload, UnreadBody::Drain, reply_headers).await;
 
-    reply
+    Ok(reply)
 }
 
 /// Forwards a request whose key was its hash, and which has turned out to have no caller. It is
@@ -317,6 +334,7 @@ async fn cancel(
     let reply = problem_reply(
         Problem::cancelled(),
         &context.config,
+        context.error_json.as_deref(),
         &context.inbound.parts,
         upload,
         access,

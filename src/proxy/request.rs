@@ -15,13 +15,14 @@ use std::{
 };
 
 use http::{
-    HeaderMap, HeaderName, Request, StatusCode, Uri, Version, header, request::Parts, uri::Scheme,
+    HeaderMap, HeaderName, Request, Response, StatusCode, Uri, Version, header, request::Parts,
+    uri::Scheme,
 };
 use http_body_util::BodyExt;
 use oncegate_core::{
     idempotency::{
         CancelHeader, Overload, RequestHead,
-        policy::{KeyRules, transport::Transport},
+        policy::{KeyRules, json_template::JsonTemplate, transport::Transport},
     },
     routes::Route,
 };
@@ -32,7 +33,10 @@ use self::{
     validate::{ProtocolError, ValidatedHead},
 };
 use super::{
-    ConfigSnapshot, Proxy, body::Body, limits::RoutePermit, reply::error_page::ProblemFormat,
+    ConfigSnapshot, Proxy,
+    body::Body,
+    limits::RoutePermit,
+    reply::{error_page::ProblemFormat, problem::Problem},
 };
 use crate::upstream::{
     LastAddress,
@@ -50,6 +54,8 @@ pub(crate) struct RequestContext {
     pub(super) cancel: CancelHeader,
     /// This is chosen in advance, because [`Self::take_outbound_head`] takes the headers.
     pub(super) problem_format: ProblemFormat,
+    /// The `error_json` of the request's route, once that is known.
+    pub(super) error_json: Option<Arc<JsonTemplate>>,
     /// The `response_timeout` of the request's route, or that of `[upstream]` until the route is
     /// known.
     pub(super) response_timeout: Duration,
@@ -112,6 +118,7 @@ impl RequestContext {
         Self {
             response_timeout: config.upstream.settings().response_timeout,
             problem_format: ProblemFormat::for_request(&inbound.parts.headers),
+            error_json: None,
             proxy,
             config,
             client,
@@ -121,16 +128,23 @@ impl RequestContext {
         }
     }
 
-    /// Applies the route's `response_timeout`, and its `key.forward` to every head that is later
-    /// built for the upstream.
+    /// Applies the route's `response_timeout` and `error_json`, and its `key.forward` to every head
+    /// that is later built for the upstream.
     pub(super) fn set_route(&mut self, route: &Arc<Route>) {
         self.response_timeout = route.policy.response_timeout;
+        self.error_json.clone_from(&route.policy.error_json);
 
         if key_forwarding::is_withheld(&route.policy) {
             self.inbound
                 .key_removing_route
                 .get_or_init(|| Arc::clone(route));
         }
+    }
+
+    /// Serializes `problem` for this request's client and route.
+    pub(super) fn problem_response(&self, problem: Problem) -> Response<Body> {
+        let error_json = self.error_json.as_deref();
+        problem.into_response(self.problem_format, error_json, &self.config.settings)
     }
 
     /// Makes a streaming response body fail when the client disconnects, which also drops the

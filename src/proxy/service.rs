@@ -208,7 +208,8 @@ async fn reject_malformed(
     } = &mut *request;
 
     let problem = Problem::protocol_error(*error);
-    let reply = problem_reply(problem, config, parts, upload, access).await;
+    let no_error_json = None;
+    let reply = problem_reply(problem, config, no_error_json, parts, upload, access).await;
     finish_unrouted(reply, config, parts, access)
 }
 

@@ -355,12 +355,12 @@ impl PendingCaller {
         match Box::pin(lookup).await? {
             Identified::Caller(caller) => Ok(caller),
             // A rate limit says nothing about the request's credentials.
-            Identified::Denied(response) if response.is_rate_limited() => {
+            Identified::Denied(response, _) if response.is_rate_limited() => {
                 let failure = IdentityFailure::NoId(StatusCode::TOO_MANY_REQUESTS);
                 Err(Rejection::IdentityUnavailable(failure))
             }
             // Like a missing JWT, this is refused even if the key is a `request-hash`.
-            Identified::Denied(_) | Identified::LoggedOut(_) => {
+            Identified::Denied(..) | Identified::LoggedOut(_) => {
                 Err(Rejection::CallerUnverified(TokenRejection::Missing))
             }
         }

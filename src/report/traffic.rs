@@ -229,7 +229,9 @@ impl Answer {
     }
 
     pub(super) fn is_success(&self) -> bool {
-        self.status.is_some_and(|status| status.is_success()) || self.is_form_redirect()
+        // A lookup can refuse a caller inside a 200.
+        let is_accepted = self.status.is_some_and(|status| status.is_success());
+        (is_accepted && !self.is(NotExecuted)) || self.is_form_redirect()
     }
 
     /// A replay is not new, because it succeeds even while the API is down or the store is full.

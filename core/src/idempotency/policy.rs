@@ -3,6 +3,7 @@
 //! `docs/reference/configuration.md` describes each setting for operators.
 
 pub mod condition;
+pub mod json_template;
 mod key_rules;
 pub mod probe_plan;
 pub mod response_conditions;
@@ -11,11 +12,15 @@ pub(super) mod router_redirect;
 pub mod transport;
 mod upstream_status;
 
-use std::{fmt, str::FromStr, time::Duration};
+use std::{fmt, str::FromStr, sync::Arc, time::Duration};
 
-use http::{HeaderName, Method, StatusCode, uri::PathAndQuery};
+use http::{HeaderMap, HeaderName, Method, StatusCode, uri::PathAndQuery};
 
-use self::{condition::Condition, probe_plan::ProbePlan};
+use self::{
+    condition::Condition,
+    json_template::{JsonTemplate, json_string},
+    probe_plan::{Placeholder, ProbePlan},
+};
 pub use self::{
     key_rules::{KeyPattern, KeyRules, KeySource},
     upstream_status::{
@@ -185,7 +190,7 @@ impl fmt::Display for Uniqueness {
 /// accepts them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AuthorizeRequest {
-    /// `GET` or `HEAD`.
+    /// `GET` or `HEAD`, or `POST` for a lookup with a body.
     pub method: Method,
     /// Path and query.
     pub target: PathAndQuery,
@@ -208,12 +213,40 @@ impl fmt::Display for AuthorizeRequest {
 pub struct ForwardAuth {
     /// The request to send with the caller's credentials.
     pub request: AuthorizeRequest,
+    /// The body of that request. It is present if and only if the method is `POST`.
+    pub body: Option<JsonTemplate>,
     /// The header or JSON member of a 2xx response that contains the caller's ID.
     pub identity: FieldSource,
     /// The credential headers that the upstream checks, besides `Authorization` and `Cookie`.
     pub headers: Vec<HeaderName>,
     /// How long an ID is reused for an identical request. Zero disables the cache.
     pub cache_ttl: Duration,
+}
+
+impl ForwardAuth {
+    /// Returns the body of the lookup that carries `headers`, which is empty for a `GET`. Returns
+    /// `None` if the header of a placeholder is missing, empty, repeated or not UTF-8.
+    pub fn body_for(&self, headers: &HeaderMap) -> Option<String> {
+        let Some(template) = &self.body else {
+            return Some(String::new());
+        };
+
+        let head = super::Message {
+            headers,
+            query: "",
+            body: &[],
+        };
+        let filled = template.fill(|slot| {
+            if let Placeholder::Field(field) = &slot.placeholder
+                && let Ok(Some(value)) = field.extract(&head)
+                && !value.is_empty()
+            {
+                return Ok(json_string(&value));
+            }
+            Err(())
+        });
+        filled.ok()
+    }
 }
 
 /// Adjusts which headers the caller tag covers, and which therefore must not differ in a retry.
@@ -530,6 +563,8 @@ pub struct Policy {
     pub mismatch_status: StatusCode,
     /// The status for a retry that can be neither executed nor replayed: 409 or 504.
     pub conflict_status: StatusCode,
+    /// The body of the route's problems, in place of a problem document.
+    pub error_json: Option<Arc<JsonTemplate>>,
     /// The largest protected request body, in bytes.
     pub max_request_body: u64,
     /// The largest response body that is stored for replay, in bytes.

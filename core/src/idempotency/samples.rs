@@ -52,6 +52,7 @@ pub fn policy() -> Policy {
         unknown_if: Vec::new(),
         mismatch_status: StatusCode::UNPROCESSABLE_ENTITY,
         conflict_status: StatusCode::CONFLICT,
+        error_json: None,
         max_request_body: 1 << 20,
         max_response_body: 1 << 20,
         replay: ReplayRules::default(),
@@ -71,6 +72,7 @@ pub fn forward_auth(headers: &[&'static str]) -> Option<ForwardAuth> {
             target: PathAndQuery::from_static("/me"),
             written: None,
         },
+        body: None,
         identity: "json:/id".parse().expect("a field"),
         headers: headers
             .iter()
@@ -85,6 +87,7 @@ pub fn probe_plan(settle: Option<Duration>) -> ProbePlan {
     ProbePlan {
         upstream: None,
         path: ProbePath::parse("/payments/{key}").expect("a path"),
+        body: None,
         executed: vec![StatusPattern::Exact(200)],
         not_executed: vec![StatusPattern::Exact(404)],
         search: None,

@@ -58,7 +58,7 @@ fn sorted(values: &[impl ToString]) -> Vec<String> {
 
 const REQUEST: &str = "forward_auth.request";
 
-/// No request starts like this, because its method is `GET` or `HEAD`.
+/// No request starts like this, because its method is in capitals.
 const DIGEST_PREFIX: &str = "digest ";
 
 /// Returns the request that is sent. Unlike `Display`, this includes what `${…}` has put in it.
@@ -122,6 +122,7 @@ fn rules_of(route: &Route) -> Values {
         unknown_if: _,
         mismatch_status: _,
         conflict_status: _,
+        error_json: _,
         max_request_body: _,
         max_response_body: _,
         replay:
@@ -190,6 +191,7 @@ fn add_scope(rules: &mut Values, scope: &ScopeRules) {
 
     if let Some(ForwardAuth {
         request,
+        body,
         identity,
         headers,
         cache_ttl: _,
@@ -198,6 +200,9 @@ fn add_scope(rules: &mut Values, scope: &ScopeRules) {
         set(rules, REQUEST, [request_text(request)]);
         set(rules, "forward_auth.identity", [identity]);
         set(rules, "forward_auth.headers", sorted(headers));
+        if let Some(body) = body {
+            set(rules, "forward_auth.body", [body]);
+        }
     }
 }
 

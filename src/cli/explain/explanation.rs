@@ -296,6 +296,15 @@ impl<'s> Explainer<'s, '_> {
             return Ok(None);
         }
 
+        let lookup = self.route.policy.scope.forward_auth.as_ref();
+        if lookup.is_some_and(|auth| auth.body_for(headers).is_none()) {
+            self.line(
+                "lookup",
+                "not sent, because a header in forward_auth.body has no value",
+            );
+            return Err(Rejection::CallerUnknown);
+        }
+
         let given = self.request.credentials.upstream;
         Ok(given.or_else(|| Some(UpstreamIdentity::new("placeholder"))))
     }

@@ -28,6 +28,7 @@ pub(super) fn lines(policy: &Policy) -> Vec<String> {
         unknown,
         reference,
         conflict_status,
+        error_json,
         max_request_body,
         max_response_body,
         replay,
@@ -85,6 +86,9 @@ pub(super) fn lines(policy: &Policy) -> Vec<String> {
 
     // The remaining features are shown only if the route uses them.
     lines.extend(replay_lines(replay, fingerprint));
+    if let Some(template) = error_json {
+        lines.push(format!("error_json {template}"));
+    }
     if !reference.is_empty() {
         lines.push(format!("reference {}", list(reference)));
     }
@@ -125,6 +129,7 @@ fn caller_lines(rules: &ScopeRules) -> Vec<String> {
 
     if let Some(ForwardAuth {
         request,
+        body,
         identity,
         cache_ttl,
         headers: _,
@@ -134,6 +139,10 @@ fn caller_lines(rules: &ScopeRules) -> Vec<String> {
         lines.push(format!(
             "forward_auth {request}, identity {identity}, cache_ttl {cache_ttl}"
         ));
+        lines.extend(
+            body.as_ref()
+                .map(|body| format!("forward_auth.body {body}")),
+        );
     }
     if *uniqueness == Uniqueness::Global {
         lines.push("key.uniqueness global: the record ID does not depend on the caller".to_owned());
@@ -142,10 +151,11 @@ fn caller_lines(rules: &ScopeRules) -> Vec<String> {
 }
 
 /// Describes the probe's request, and when it concludes "not executed".
-fn probe_lines(plan: &ProbePlan) -> [String; 2] {
+fn probe_lines(plan: &ProbePlan) -> Vec<String> {
     let ProbePlan {
         upstream,
         path,
+        body,
         executed,
         not_executed,
         search,
@@ -169,10 +179,16 @@ fn probe_lines(plan: &ProbePlan) -> [String; 2] {
         None => "not set, so the probe only confirms".to_owned(),
     };
 
-    [
-        format!("probe GET {}{service}, executed {executed}", path.0),
+    let method = if body.is_some() { "POST" } else { "GET" };
+    let mut lines = vec![
+        format!("probe {method} {}{service}, executed {executed}", path.0),
         format!("{rule}, settle {settle}"),
-    ]
+    ];
+
+    let response = search.as_ref().and_then(|search| search.response.as_ref());
+    lines.extend(body.as_ref().map(|body| format!("probe.body {body}")));
+    lines.extend(response.map(|response| format!("probe.response {response}")));
+    lines
 }
 
 fn search_rule(search: &Search) -> String {
@@ -182,6 +198,7 @@ fn search_rule(search: &Search) -> String {
         timestamp: _,
         total: _,
         fetch: _,
+        response: _,
     } = search;
 
     let conditions: Vec<String> = conditions

@@ -23,9 +23,10 @@ use serde::Deserialize;
 use super::outcome::OutcomeSetting;
 use crate::config::{
     types::{
-        BoundedDuration, BoundedInt, BoundedSize, ConflictStatus, LookupService, MismatchStatus,
-        OrAuto, WhenInFlight, WhenUnknown,
+        BoundedDuration, BoundedInt, BoundedSize, ConflictStatus, LookupRequest, LookupService,
+        MismatchStatus, OrAuto, WhenInFlight, WhenUnknown,
         fields::{EchoField, MemberPointer, ResponseField, StampField},
+        json_table::JsonTable,
     },
     value::{List, Located},
 };
@@ -151,6 +152,9 @@ pub(in crate::config) struct Rules {
     /// 409, or 504 for clients that read a 409 as a failure or as a success.
     #[schemars(extend("default" = 409))]
     pub(in crate::config) conflict_status: Located<ConflictStatus>,
+    /// [Template](json-templates.md#errors) that replaces the body of oncegate's errors, such as
+    /// `{ code = 1, error = "{detail}" }`.
+    pub(in crate::config) error_json: JsonTable,
     /// Maximum body size of a protected request. A larger request gets 413.
     #[schemars(extend("default" = "32MiB"))]
     pub(in crate::config) max_request_body: Located<BoundedSize<0, MAX_BODY_BYTES>>,
@@ -254,7 +258,9 @@ pub(in crate::config) struct Fingerprint {
 #[derive(Clone, Deserialize, JsonSchema)]
 pub(in crate::config) struct ForwardAuth {
     /// Request to send upstream with the caller's credentials, such as `GET /me`.
-    pub(in crate::config) request: Located<Option<AuthorizeRequest>>,
+    pub(in crate::config) request: Located<Option<LookupRequest>>,
+    /// [Template](json-templates.md#lookups) of the body, if `request` is a `POST`.
+    pub(in crate::config) body: JsonTable,
     /// Field of a 2xx response that holds the caller's ID: `json:/POINTER`, `xml:/PATH` or
     /// `header:NAME`.
     pub(in crate::config) identity: Located<Option<ResponseField>>,
@@ -292,9 +298,12 @@ pub(in crate::config) struct Probe {
     /// `unix:PATH`. The service receives the caller's credentials. With an empty value, the probe
     /// asks your API.
     pub(in crate::config) upstream: Located<Option<LookupService>>,
-    /// Path and query of the probe's `GET`, such as `/payments?reference={stamp}`. The probe uses
+    /// Path and query of the probe, such as `/payments?reference={stamp}`. The probe uses
     /// the caller's credentials. The value can contain [placeholders](probes.md#placeholders).
     pub(in crate::config) path: Located<Option<ProbePath>>,
+    /// [Template](json-templates.md#probes) of a body, with which the probe is a `POST` instead of a
+    /// `GET`.
+    pub(in crate::config) body: JsonTable,
     /// Location of the array, if the response is a list: `json:/POINTER`, or `json:` for the whole
     /// body.
     pub(in crate::config) results: Located<Option<JsonPointer>>,
@@ -314,6 +323,9 @@ pub(in crate::config) struct Probe {
     pub(in crate::config) total: Located<Option<ResponseField>>,
     /// Path whose response is replayed instead of the element, such as `/payments/{result:/id}`.
     pub(in crate::config) fetch: Located<Option<ProbePath>>,
+    /// [Template](json-templates.md#probes) that is replayed instead of the element, such as
+    /// `{ id = "{result:/id}" }`.
+    pub(in crate::config) response: JsonTable,
     /// Status of the replay, from 200 to 203. With `0`, it has the status of the probe's response.
     /// With 201, its `Location` is the path of `fetch`.
     #[schemars(extend("default" = 0))]

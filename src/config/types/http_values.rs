@@ -4,7 +4,10 @@ use http::{
     HeaderName, Method, StatusCode, Uri,
     uri::{PathAndQuery, Scheme},
 };
-use oncegate_core::idempotency::policy::{AuthorizeRequest, ParseStatusError, StatusPattern};
+use oncegate_core::idempotency::{
+    FieldSource,
+    policy::{AuthorizeRequest, ParseStatusError, StatusPattern, json_template::braced_names},
+};
 use schemars::{Schema, json_schema};
 
 use super::BoundedInt;
@@ -55,37 +58,70 @@ impl FromText for AuthorizeRequest {
     const PATTERN: &'static str = "^$|^(GET|HEAD) /";
 
     fn parse(text: &str) -> Result<Self, ParseError> {
-        let invalid = |message: &str| ParseError::new(message).hint("for example `GET /me`");
-
-        let Some((method_name, path)) = text.split_once(' ') else {
-            return Err(invalid("expected a method and a path"));
-        };
-        let method = match method_name {
-            "GET" => Method::GET,
-            "HEAD" => Method::HEAD,
-            _ => {
-                let message = "the authorization request must use GET or HEAD";
-                let hint = "for example `GET /me`; to identify callers without such an endpoint, \
-                            see docs/guides/caller-scope.md#globally-unique-keys";
-                return Err(ParseError::new(message).hint(hint));
-            }
-        };
-
-        // The parser silently drops a fragment, which the comparison with `path` detects.
-        if let Ok(target) = path.parse::<PathAndQuery>()
-            && path.starts_with('/')
-            && target.as_str() == path
-        {
-            return Ok(Self {
-                method,
-                target,
-                written: None,
-            });
-        }
-
-        let message = "the request target must be a percent-encoded path starting with `/`";
-        Err(invalid(message))
+        let message = "the authorization request must use GET or HEAD";
+        parse_request(text, &[Method::GET, Method::HEAD], message)
     }
+}
+
+/// The value of `forward_auth.request`.
+#[derive(Clone)]
+pub(in crate::config) struct LookupRequest(AuthorizeRequest);
+
+impl From<LookupRequest> for AuthorizeRequest {
+    fn from(request: LookupRequest) -> Self {
+        request.0
+    }
+}
+
+impl FromText for LookupRequest {
+    const EXPECTED: &'static str = AuthorizeRequest::EXPECTED;
+    const PATTERN: &'static str = "^$|^(GET|HEAD|POST) /";
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        let message = "the lookup must use GET, HEAD or POST";
+        parse_request(text, &[Method::GET, Method::HEAD, Method::POST], message).map(Self)
+    }
+}
+
+/// `wrong_method` is the message for a method that `methods` lacks.
+fn parse_request(
+    text: &str,
+    methods: &[Method],
+    wrong_method: &str,
+) -> Result<AuthorizeRequest, ParseError> {
+    let invalid = |message: &str| ParseError::new(message).hint("for example `GET /me`");
+
+    let Some((method_name, path)) = text.split_once(' ') else {
+        return Err(invalid("expected a method and a path"));
+    };
+    let Some(method) = methods.iter().find(|method| *method == method_name) else {
+        let hint = "for example `GET /me`; to identify callers without such an endpoint, see \
+                    docs/guides/caller-scope.md#globally-unique-keys";
+        return Err(ParseError::new(wrong_method).hint(hint));
+    };
+
+    // Every caller would get the ID of the same text. Other braces are GraphQL's, as in `{me{id}}`.
+    if let Some(name) = braced_names(path).find(|name| name.parse::<FieldSource>().is_ok()) {
+        let message = format!("`{{{name}}}` is not replaced in this URL");
+        let hint = "the request carries the caller's headers; a lookup can also send them in \
+                    `forward_auth.body`";
+        return Err(ParseError::new(message).hint(hint));
+    }
+
+    // The parser silently drops a fragment, which the comparison with `path` detects.
+    if let Ok(target) = path.parse::<PathAndQuery>()
+        && path.starts_with('/')
+        && target.as_str() == path
+    {
+        return Ok(AuthorizeRequest {
+            method: method.clone(),
+            target,
+            written: None,
+        });
+    }
+
+    let message = "the request target must be a percent-encoded path starting with `/`";
+    Err(invalid(message))
 }
 
 impl FromText for HealthUri {

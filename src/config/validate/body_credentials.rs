@@ -227,13 +227,13 @@ fn check_renewable_placeholders(plan: &ProbePlan, rules: &Rules, policy: &Policy
 
         let message = format!("`{{{field}}}` is not covered by the fingerprint");
         let hint = "a retry with a renewed credential would probe for another operation; use it \
-                    only after the `?`";
+                    only after the `?`, or in `probe.body`";
         sink.error(span.clone(), message).hint(hint);
     }
 }
 
-/// A probe has no body, so it does not carry the fields in `scope`. If two callers can use one key,
-/// it could find the operation of the other.
+/// A probe carries a field in `scope` only through a placeholder. If two callers can use one key, it
+/// could otherwise find the operation of the other.
 fn check_probe_knows_caller(plan: &ProbePlan, rules: &Rules, policy: &Policy, sink: &mut Sink) {
     let scope = &policy.scope;
     if scope.body_sources().next().is_none() || scope.uniqueness == Uniqueness::Global {
@@ -247,8 +247,8 @@ fn check_probe_knows_caller(plan: &ProbePlan, rules: &Rules, policy: &Policy, si
     if !plan.placeholders().any(|used| identifying.contains(used)) {
         let message = "the probe does not carry the credential in the body, and could find the \
                        operation of another caller";
-        let hint = "put that field in the query of `probe.path`, look for `{stamp}` or \
-                    `{record_id}`, or set `key.uniqueness = \"global\"`";
+        let hint = "put that field in `probe.body` or the query of `probe.path`, look for \
+                    `{stamp}` or `{record_id}`, or set `key.uniqueness = \"global\"`";
         sink.error(rules.probe.path.span.clone(), message)
             .hint(hint);
     }

@@ -19,7 +19,7 @@ use oncegate_core::{
 };
 
 use super::{
-    distinct_values,
+    distinct_values, json_templates,
     key_sources::{self, only_source},
 };
 use crate::config::{
@@ -75,6 +75,13 @@ fn resolve_plan(
 
     let search = resolve_search(probe, probe_path, sink);
 
+    let is_parameter = |name: &str| route_path.is_some_and(|path| path.has_parameter(name));
+    let body = if probe.body.is_set() {
+        json_templates::parse(&probe.body, &is_parameter, sink)
+    } else {
+        None
+    };
+
     let executed = distinct_values(&probe.executed);
     // A search ignores `probe.not_executed`: only its body can show that the operation is absent. A
     // status such as 404 could also come from a router whose application is down.
@@ -93,7 +100,7 @@ fn resolve_plan(
     match rules.mode.value {
         Mode::Enforce | Mode::Shadow => {
             let key_sources = key_sources::effective(rules, file).value;
-            placeholders::check(rules, route_path, &key_sources, sink);
+            placeholders::check(rules, body.as_ref(), route_path, &key_sources, sink);
             check_identifies_attempt(probe, probe_path, &key_sources, sink);
         }
         Mode::Off => {}
@@ -103,6 +110,7 @@ fn resolve_plan(
     Some(ProbePlan {
         upstream: lookup_service.map(|service| service.0.to_string()),
         path: probe_path.clone(),
+        body,
         executed,
         not_executed,
         search: search.map(Box::new),
@@ -190,6 +198,13 @@ fn check_total_and_fetch(probe: &Probe, sink: &mut Sink) {
         let hint = "select the operation's result, as in \"/payments/{result:/id}\"";
         sink.error(probe.fetch.span.clone(), message).hint(hint);
     }
+
+    if probe.fetch.value.is_some() && probe.response.is_set() {
+        let span = later_span(probe.fetch.span.as_ref(), probe.response.0.span.as_ref());
+        let message = "`probe.response` cannot be combined with `probe.fetch`";
+        let hint = "keep one; `fetch = \"\"` or `response = {}` clears an inherited value";
+        sink.error(span, message).hint(hint);
+    }
 }
 
 /// Reports the first setting that requires `probe.match`, in a probe that has none.
@@ -208,6 +223,10 @@ fn reject_search_settings(probe: &Probe, probe_path: &ProbePath, sink: &mut Sink
         ("`probe.timestamp`", &probe.timestamp.span)
     } else if probe.fetch.value.is_some() {
         ("`probe.fetch`", &probe.fetch.span)
+    } else if probe.body.is_set() {
+        ("`probe.body`", &probe.body.0.span)
+    } else if probe.response.is_set() {
+        ("`probe.response`", &probe.response.0.span)
     } else if asks_api && probe_path.has_query_placeholder() {
         ("a placeholder in the query", &probe.path.span)
     } else {
@@ -242,6 +261,7 @@ fn build_search(probe: &Probe, sink: &mut Sink) -> Search {
         timestamp: probe.timestamp.value.clone().map(|pointer| pointer.0),
         total: probe.total.value.clone().map(|field| field.0),
         fetch: probe.fetch.value.clone(),
+        response: json_templates::resolve_probe_response(&probe.response, sink),
     }
 }
 

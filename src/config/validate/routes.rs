@@ -18,8 +18,8 @@ use oncegate_core::{
 };
 
 use super::{
-    Credentials, body_credentials, conditions, distinct_values, echo, key_sources, outcome, probe,
-    reference, route_rules, scope, values,
+    Credentials, body_credentials, conditions, distinct_values, echo, json_templates, key_sources,
+    outcome, probe, reference, route_rules, scope, values,
 };
 use crate::config::{
     file::{ConfigFile, Rules},
@@ -44,6 +44,7 @@ pub(super) fn resolve_defaults(
 ) -> Route {
     let no_path = None;
     let policy = resolve_policy(&file.defaults, no_path, file, credentials, sink);
+    json_templates::check_requests(&file.defaults, &[], &policy, sink);
 
     Route {
         name: RouteName::from(RouteName::DEFAULTS),
@@ -98,6 +99,8 @@ pub(super) fn resolve(
             ignore_case: selector.ignore_case.value,
             when: distinct_values(&selector.when),
         };
+        json_templates::check_requests(&rules, &matcher.when, &policy, sink);
+
         let own_fields = own_fields(&section.rules, &file.defaults, &policy);
         routes.push(Arc::new(Route {
             name: name.value.clone(),
@@ -196,6 +199,7 @@ fn resolve_policy(
         unknown_if: values(outcome_conditions.unknown_if),
         mismatch_status: rules.mismatch_status.value.0,
         conflict_status: rules.conflict_status.value.0,
+        error_json: json_templates::resolve_error_json(&rules.error_json, sink),
         max_request_body: rules.max_request_body.value.0,
         max_response_body: rules.max_response_body.value.0,
         replay: ReplayRules {

@@ -4,9 +4,10 @@
 use http::{Method, header};
 use oncegate_core::idempotency::policy::{
     BodyHeader, CallerHeaders, ForwardAuth, KeyRules, ScopeRules, ScopeSource,
+    json_template::JsonTemplate,
 };
 
-use super::{Credentials, body_credentials, distinct_values};
+use super::{Credentials, body_credentials, distinct_values, json_templates};
 use crate::{
     config::{
         file::{ConfigFile, Rules},
@@ -165,11 +166,36 @@ fn resolve_forward_auth(rules: &Rules, sink: &mut Sink) -> Option<ForwardAuth> {
     }
 
     Some(ForwardAuth {
+        body: resolve_lookup_body(rules, &request.method, sink),
         request,
         identity: identity.0.clone(),
         headers: distinct_values(&table.headers),
         cache_ttl: table.cache_ttl.value.0,
     })
+}
+
+fn resolve_lookup_body(rules: &Rules, method: &Method, sink: &mut Sink) -> Option<JsonTemplate> {
+    let (request, body) = (&rules.forward_auth.request, &rules.forward_auth.body);
+    let span = later_span(request.span.as_ref(), body.0.span.as_ref());
+
+    if method != Method::POST {
+        if body.is_set() {
+            let message = "`forward_auth.body` requires `POST` in `forward_auth.request`";
+            let hint =
+                "change the method, or set `forward_auth.body = {}` to clear an inherited body";
+            sink.error(span, message).hint(hint);
+        }
+        return None;
+    }
+
+    // An empty table counts if it was written, because some endpoints need only the headers.
+    if body.0.span.is_none() {
+        let message = "`POST` in `forward_auth.request` requires `forward_auth.body`";
+        let hint = "for example `forward_auth.body = { query = \"{ me { id } }\" }`";
+        sink.error(span, message).hint(hint);
+        return None;
+    }
+    json_templates::parse(body, &|_| false, sink)
 }
 
 fn check_caller_headers(rules: &Rules, sink: &mut Sink) {

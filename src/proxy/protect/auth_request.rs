@@ -1,18 +1,22 @@
-//! Sends a bodiless request to the upstream to check a client's credentials.
+//! Sends a request to the upstream to check a client's credentials.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{HeaderMap, HeaderName, Request, Response, StatusCode, header, request, response};
+use http::{
+    HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, header, request, response,
+};
 use oncegate_core::{
     idempotency::{
-        NotStored, Policy, RouteName,
+        NotStored, Policy, Rejection, RouteName, StoredBody, StoredResponse,
         identity::{
             caller,
+            echo::Echo,
             header_names::{Kind, Name},
         },
         message::request::filter_headers,
         policy::{AuthorizeRequest, Mode},
+        record::response::ECHO_HASH_HEADER,
     },
     routes::{Route, canonical},
 };
@@ -24,6 +28,7 @@ use crate::{
     answer::{IdempotencyStatus, ProblemType},
     fault::{Cause, Fault, LookupKind},
     proxy::{
+        Proxy,
         body::{self, Reservation, ResponseBuffer},
         error::LoggedOut,
         observe::running::SLOW_CALL,
@@ -102,6 +107,44 @@ impl AuthResponse {
             cause,
             cors_headers: cors::response_headers(&self.head.headers),
         }
+    }
+
+    /// Puts the client's value of the `replay.echo` field in place of the lookup's, if the body has
+    /// that field.
+    ///
+    /// # Errors
+    /// Fails if there is no memory for that, or the runtime is shutting down.
+    pub(super) async fn apply_echo(&mut self, echo: &Echo, proxy: &Proxy) -> Result<(), Rejection> {
+        // Only oncegate may say that a response was sent for this value.
+        let fields = self
+            .head
+            .headers
+            .iter()
+            .filter(|(name, _)| *name != ECHO_HASH_HEADER);
+        let mut response = StoredResponse {
+            status: Some(self.head.status),
+            headers: fields
+                .map(|(name, value)| (name.clone(), value.clone()))
+                .collect(),
+            body: StoredBody::Full {
+                bytes: self.body.clone(),
+                trailers: Vec::new(),
+            },
+        };
+
+        let hash = echo.hash(&proxy.hash_key);
+        match reply::echo::apply(&mut response, echo, &hash, &proxy.memory).await {
+            Ok(()) => {}
+            // The body is not JSON, as that of a gateway's 401 may be.
+            Err(Rejection::ResponseNotStored { .. }) => return Ok(()),
+            Err(rejection) => return Err(rejection),
+        }
+
+        if let StoredBody::Full { bytes, .. } = response.body {
+            self.head.headers = response.headers.into_iter().collect();
+            self.body = bytes;
+        }
+        Ok(())
     }
 
     pub(super) fn into_denial(self, context: &RequestContext) -> Reply {
@@ -193,6 +236,17 @@ pub(super) fn with_credentials(
     let target = caller::with_query_credentials(&policy.scope, endpoint.target.as_str(), query);
     head.uri = target.parse().ok()?;
 
+    head.headers = carried_headers(policy, caller_headers);
+    Some(head)
+}
+
+/// Returns whether a request on a caller's behalf has the header `name`, if the caller's has it.
+pub(crate) fn carries(policy: &Policy, name: &HeaderName) -> bool {
+    let sent = HeaderMap::from_iter([(name.clone(), HeaderValue::from_static("a"))]);
+    name == header::HOST || carried_headers(policy, &sent).contains_key(name)
+}
+
+fn carried_headers(policy: &Policy, caller_headers: &HeaderMap) -> HeaderMap {
     let credentials = caller::credential_headers(policy, caller_headers);
     let is_included = |name: &HeaderName| {
         *name == header::COOKIE
@@ -201,9 +255,17 @@ pub(super) fn with_credentials(
             || Name::new(name).is(Kind::Tool)
             || headers::is_forwarding(name)
     };
-    head.headers = filter_headers(caller_headers, is_included);
+    filter_headers(caller_headers, is_included)
+}
 
-    Some(head)
+/// Labels the body of a request that oncegate sends by POST.
+///
+/// # Errors
+/// Fails if `head` has no room for another header.
+pub(super) fn label_as_json(head: &mut request::Parts) -> Result<(), header::MaxSizeReached> {
+    let json = HeaderValue::from_static("application/json");
+    head.headers.try_insert(header::CONTENT_TYPE, json)?;
+    Ok(())
 }
 
 /// Sends the request and waits up to `upstream.response_timeout`. Buffers up to `body_limit` bytes
@@ -216,13 +278,13 @@ pub(super) async fn send(
     route: &Route,
     kind: LookupKind,
     destination: &Destination,
-    head: request::Parts,
+    request: Request<Bytes>,
     body_limit: u64,
     needs_body: impl Fn(StatusCode) -> bool,
 ) -> Result<AuthResponse, AuthError> {
     let response_timeout = context.config.upstream.settings().response_timeout;
     let _running = context.proxy.observations.calls.start();
-    let request = Box::new(Request::from_parts(head, body::full(Bytes::new())));
+    let request = Box::new(request.map(body::full));
     let call = call_upstream(
         context,
         &route.name,

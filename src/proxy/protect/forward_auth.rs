@@ -4,7 +4,8 @@ pub(crate) mod stranger;
 
 use std::{borrow::Cow, collections::HashMap, time::Duration};
 
-use http::{HeaderMap, HeaderValue, StatusCode, header, request::Parts, response};
+use bytes::Bytes;
+use http::{HeaderMap, HeaderValue, Request, StatusCode, header, request::Parts, response};
 use oncegate_core::{
     idempotency::{
         FieldSource, IdentityFailure, Message, Rejection,
@@ -12,7 +13,7 @@ use oncegate_core::{
             caller::{self, UpstreamIdentity},
             digest::Digest,
         },
-        policy::ForwardAuth,
+        policy::{ForwardAuth, Policy, condition::Condition, response_conditions::ResponseFields},
     },
     routes::Route,
 };
@@ -20,9 +21,10 @@ use parking_lot::Mutex;
 
 use super::auth_request::{self, AuthError, AuthResponse};
 use crate::{
-    fault::{Fault, LookupKind},
-    proxy::{error::LoggedOut, request::RequestContext},
+    fault::{Cause, Fault, LookupKind},
+    proxy::{error::LoggedOut, reply::content_coding, request::RequestContext},
     runtime::boot_time::BootTime,
+    telemetry::LogLimiter,
     upstream::{CheckAnswer, Destination},
 };
 
@@ -35,8 +37,9 @@ const MAX_ENTRIES: usize = 10_000;
 pub(super) enum Lookup {
     /// A hash of the caller's ID, or `None` for a request without credentials.
     Accepted(Option<UpstreamIdentity>),
-    /// A response that the client gets as it is. See [`is_denial`].
-    Denied(Box<AuthResponse>),
+    /// A response that the client gets, with the cause for the log. See [`is_denial`] and
+    /// [`refusal_in_body`].
+    Denied(Box<AuthResponse>, Cause),
     LoggedOut(LoggedOut),
 }
 
@@ -72,8 +75,19 @@ pub(super) async fn look_up(
         .map_err(no_response)?;
     negotiate_body(&mut head, settings).map_err(no_response)?;
 
+    // An ID that was obtained without credentials, such as "guest", does not distinguish callers.
+    // It is therefore neither used nor cached.
+    let has_credentials = !caller::credential_headers(&route.policy, headers).is_empty();
+    let Some(body) = settings.body_for(&head.headers) else {
+        // The upstream may know the caller by another credential, which nothing would compare.
+        if has_credentials {
+            return Err(Rejection::CallerUnknown);
+        }
+        return Ok(Lookup::Accepted(None));
+    };
+
     let cache = &context.config.identities;
-    let cache_key = (!settings.cache_ttl.is_zero()).then(|| cache_key(&head, settings));
+    let cache_key = (!settings.cache_ttl.is_zero()).then(|| cache_key(&head, &body, settings));
     if let Some(key) = &cache_key
         && let Some(identity) = cache.get(key, settings.cache_ttl)
     {
@@ -85,16 +99,15 @@ pub(super) async fn look_up(
     }
     let _permit = context.route_permit(route).map_err(Rejection::Overloaded)?;
 
-    let is_id_in_body = settings.identity.reads_body();
     let needs_body =
-        move |status: StatusCode| is_denial(status) || (status.is_success() && is_id_in_body);
+        |status: StatusCode| is_denial(status) || (status.is_success() && reads_body(settings));
     let sent_at = BootTime::now();
     let result = auth_request::send(
         context,
         route,
         LookupKind::ForwardAuth,
         destination,
-        head,
+        Request::from_parts(head, body.into()),
         MAX_BODY_BYTES,
         needs_body,
     )
@@ -108,7 +121,8 @@ pub(super) async fn look_up(
     let response = result.map_err(no_response)?;
 
     if is_denial(response.head.status) {
-        return Ok(Lookup::Denied(Box::new(response)));
+        let cause = Cause::no_fault("was denied").about(LookupKind::ForwardAuth);
+        return Ok(Lookup::Denied(Box::new(response), cause));
     }
     if CheckAnswer::of_response(&response.head) == CheckAnswer::Loop {
         let error = AuthError::Status(response.head.status);
@@ -118,23 +132,15 @@ pub(super) async fn look_up(
     let identity = match read_identity(&response.head, &response.body, settings) {
         Ok(identity) => identity,
         Err(error) => {
-            let Some(cause) = logged_out_cause(&response.head, &response.body, settings) else {
-                let failure = IdentityFailure::NoId(response.head.status);
-                return Err(unavailable(failure, error));
-            };
-            let cause = Fault::CallerUnknown
-                .because(cause)
-                .about(LookupKind::ForwardAuth);
-            let logged_out = response.into_logged_out(&route.name, &settings.request, cause);
-            return Ok(Lookup::LoggedOut(logged_out));
+            let status = response.head.status;
+            let lookup = without_identity(route, settings, response);
+            return lookup.ok_or_else(|| unavailable(IdentityFailure::NoId(status), error));
         }
     };
 
     context.inbound.record_accepted_lookup();
 
-    // An ID that was obtained without credentials, such as "guest", does not distinguish callers.
-    // It is therefore neither used nor cached.
-    if caller::credential_headers(&route.policy, headers).is_empty() {
+    if !has_credentials {
         return Ok(Lookup::Accepted(None));
     }
 
@@ -142,6 +148,62 @@ pub(super) async fn look_up(
         cache.insert(key, identity, sent_at);
     }
     Ok(Lookup::Accepted(Some(identity)))
+}
+
+/// Interprets a `response` that has no ID. Returns `None` if it does not refuse the caller either.
+fn without_identity(
+    route: &Route,
+    settings: &ForwardAuth,
+    response: AuthResponse,
+) -> Option<Lookup> {
+    static WARNINGS: LogLimiter<60> = LogLimiter::new();
+    let cause_for = |phrase| {
+        Fault::CallerUnknown
+            .because(phrase)
+            .about(LookupKind::ForwardAuth)
+    };
+
+    if let Some(phrase) = logged_out_cause(&response.head, &response.body, settings) {
+        let logged_out =
+            response.into_logged_out(&route.name, &settings.request, cause_for(phrase));
+        return Some(Lookup::LoggedOut(logged_out));
+    }
+
+    // A mistake in the template may get the same error as an expired session.
+    let condition = refusal_in_body(&route.policy, &response.head, &response.body)?;
+    if WARNINGS.allow() {
+        tracing::warn!(
+            route = %route.name, endpoint = %settings.request, %condition,
+            "a lookup refused the caller; if users who are logged in get its error, check \
+             forward_auth.body (logged once per minute)"
+        );
+    }
+    let cause = cause_for("matched outcome.release_if");
+    Some(Lookup::Denied(Box::new(response), cause))
+}
+
+/// Returns the condition in `outcome.release_if` that the 2xx of a lookup by POST matches. Such a
+/// lookup usually shares its URL with the operation, and so reports errors in the same way.
+fn refusal_in_body<'p>(
+    policy: &'p Policy,
+    head: &response::Parts,
+    body: &Bytes,
+) -> Option<&'p Condition> {
+    let is_post = policy.scope.forward_auth.as_ref()?.body.is_some();
+    if !is_post || !head.status.is_success() {
+        return None;
+    }
+
+    let content = content_coding::decode_small(&head.headers, body);
+    policy.refusal_of_lookup(ResponseFields {
+        headers: &head.headers,
+        content: content.as_deref(),
+    })
+}
+
+/// Returns whether the body of a lookup's 2xx may hold the ID or a refusal.
+fn reads_body(settings: &ForwardAuth) -> bool {
+    settings.identity.reads_body() || settings.body.is_some()
 }
 
 /// Returns whether the lookup of a trial agrees with the health check.
@@ -164,10 +226,13 @@ fn confirms_outage(
     }
 }
 
-/// If the ID is in the response body, asks for an uncompressed body in the format that
-/// `forward_auth.identity` reads.
+/// Labels the body of a POST. If the response's body is read, asks for an uncompressed one in the
+/// format that `forward_auth.identity` reads.
 fn negotiate_body(head: &mut Parts, settings: &ForwardAuth) -> Result<(), AuthError> {
-    if !settings.identity.reads_body() {
+    if settings.body.is_some() {
+        auth_request::label_as_json(head).map_err(AuthError::failed)?;
+    }
+    if !reads_body(settings) {
         return Ok(());
     }
 
@@ -279,11 +344,12 @@ fn extract_ascii_id(
 type CacheKey = [u8; 32];
 
 /// Hashes everything that is sent to the upstream, since any part of it may affect the answer.
-fn cache_key(head: &Parts, settings: &ForwardAuth) -> CacheKey {
+fn cache_key(head: &Parts, body: &str, settings: &ForwardAuth) -> CacheKey {
     let mut digest = Digest::new("oncegate/forward-auth-cache/v1");
     digest.part(settings.identity.to_string().as_bytes());
     digest.part(head.method.as_str().as_bytes());
     digest.part(head.uri.to_string().as_bytes());
+    digest.part(body.as_bytes());
 
     for (name, value) in &head.headers {
         digest.part(name.as_str().as_bytes());

@@ -22,6 +22,7 @@ use super::{
     forward_auth::{self, Lookup},
 };
 use crate::{
+    fault::Cause,
     jwt::{Verifier, VerifyError},
     proxy::{
         access_log::AccessLog,
@@ -35,7 +36,7 @@ use crate::{
 pub(crate) enum Identified {
     Caller(Caller),
     /// The upstream rejected the `forward-auth` request. The client gets this response.
-    Denied(Box<AuthResponse>),
+    Denied(Box<AuthResponse>, Cause),
     LoggedOut(LoggedOut),
 }
 
@@ -98,7 +99,7 @@ pub(crate) async fn with_forward_auth(
 
         match forward_auth::look_up(context, route, headers, destination, settings).await? {
             Lookup::Accepted(identity) => verified.upstream = identity,
-            Lookup::Denied(response) => return Ok(Identified::Denied(response)),
+            Lookup::Denied(response, cause) => return Ok(Identified::Denied(response, cause)),
             Lookup::LoggedOut(logged_out) => return Ok(Identified::LoggedOut(logged_out)),
         }
     }

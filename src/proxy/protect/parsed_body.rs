@@ -118,17 +118,30 @@ impl ParsedBody {
 
 /// A request's values of the fields that its route's probe has placeholders for.
 #[derive(Clone)]
-pub(super) struct ProbeValues(Vec<(FieldSource, String)>);
+pub(super) struct ProbeValues(Vec<ProbeValue>);
+
+#[derive(Clone)]
+pub(super) struct ProbeValue {
+    field: FieldSource,
+    pub(super) text: String,
+    /// Whether it is a JSON number or boolean.
+    pub(super) is_literal: bool,
+}
 
 impl ProbeValues {
     pub(super) fn new(route: &Route, fields: &Fields<'_>) -> Self {
-        let with_value = |field: &FieldSource| Some((field.clone(), fields.scalar(field)?));
+        let with_value = |field: &FieldSource| {
+            Some(ProbeValue {
+                field: field.clone(),
+                text: fields.scalar(field)?,
+                is_literal: fields.is_json_literal(field),
+            })
+        };
         Self(route.probe_fields().filter_map(with_value).collect())
     }
 
-    pub(super) fn get(&self, field: &FieldSource) -> Option<String> {
-        let (_, value) = self.0.iter().find(|(other, _)| other == field)?;
-        Some(value.clone())
+    pub(super) fn get(&self, field: &FieldSource) -> Option<&ProbeValue> {
+        self.0.iter().find(|value| value.field == *field)
     }
 
     /// Returns whether every request may keep such values, which `limits.body_memory` does not
@@ -136,6 +149,6 @@ impl ProbeValues {
     fn is_short(&self) -> bool {
         const MAX_BYTES: usize = 4 << 10;
 
-        self.0.iter().map(|(_, value)| value.len()).sum::<usize>() <= MAX_BYTES
+        self.0.iter().map(|value| value.text.len()).sum::<usize>() <= MAX_BYTES
     }
 }

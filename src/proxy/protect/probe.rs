@@ -1,6 +1,6 @@
 //! Resolves an unknown outcome by querying the upstream (`unknown = "probe"`).
 //!
-//! A probe is a GET request whose response shows whether the operation was executed:
+//! A probe is a request that only reads, and whose response shows whether the operation was executed:
 //!
 //! - If it was, that response is stored and replayed. First, the *control* repeats the probe for an
 //!   operation that does not exist. If that also says "executed", the probe is inconclusive.

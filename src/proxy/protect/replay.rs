@@ -6,7 +6,8 @@
 
 use std::time::Duration;
 
-use http::StatusCode;
+use bytes::Bytes;
+use http::{Request, StatusCode};
 use oncegate_core::idempotency::{
     Overload, Rejection, StoredResponse, policy::AuthorizeRequest, protocol::acquire::UpstreamNeed,
     record::response::BODY_HASH_HEADER,
@@ -156,7 +157,7 @@ async fn authorize(
         route,
         LookupKind::ReplayAuthorize,
         destination,
-        head,
+        Request::from_parts(head, Bytes::new()),
         body_limit,
         is_denial,
     )

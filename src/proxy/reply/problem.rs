@@ -9,14 +9,17 @@
 pub(crate) mod cause;
 pub(crate) mod detail;
 
-use std::borrow::Cow;
+use std::{borrow::Cow, convert::Infallible};
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
 use oncegate_core::idempotency::{
     HeaderList, Overload, Policy, RecordId, Rejection, TokenRejection, WallMillis,
     identity::key::KeyError,
-    policy::OnUnknown,
+    policy::{
+        OnUnknown,
+        json_template::{JsonTemplate, json_string},
+    },
     protocol::rejection::{SdkError, retry_after},
 };
 use serde_json::{Map, Value, json};
@@ -378,12 +381,32 @@ impl Problem {
     pub(crate) fn into_response(
         self,
         format: ProblemFormat,
+        error_json: Option<&JsonTemplate>,
         settings: &Settings,
     ) -> Response<Body> {
-        match format {
-            ProblemFormat::Json => self.into_document(&settings.problem_base),
-            ProblemFormat::Html => self.into_page(settings.error_page.as_ref()),
+        match (format, error_json) {
+            (ProblemFormat::Json, None) => self.into_document(&settings.problem_base),
+            (ProblemFormat::Json, Some(template)) => {
+                self.into_error_json(template, &settings.problem_base)
+            }
+            (ProblemFormat::Html, _) => self.into_page(settings.error_page.as_ref()),
         }
+    }
+
+    fn into_error_json(self, template: &JsonTemplate, base: &str) -> Response<Body> {
+        // The configuration allows only these two placeholders.
+        let Ok(json) = template.fill(|slot| {
+            Ok::<_, Infallible>(match slot.name.as_str() {
+                "type" => json_string(&self.type_uri(base)),
+                _ => json_string(&self.detail),
+            })
+        });
+        self.in_english()
+            .respond_with("application/json", json.into())
+    }
+
+    fn type_uri(&self, base: &str) -> String {
+        [base, self.kind.into()].concat()
     }
 
     /// Serializes the problem as JSON. `base` is the prefix of its `type` URI.
@@ -424,7 +447,7 @@ impl Problem {
     fn to_json(&self, base: &str) -> Bytes {
         let type_name: &str = self.kind.into();
         let document = Document {
-            type_uri: [base, type_name].concat(),
+            type_uri: self.type_uri(base),
             title: self.title,
             status: self.status.as_u16(),
             detail: &self.detail,

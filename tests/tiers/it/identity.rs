@@ -16,6 +16,7 @@ mod jwt;
 mod jwt_claim_types;
 mod jwt_key_encodings;
 mod jwt_secret;
+mod lookup_by_post;
 mod query_scope;
 mod replay_authorization;
 mod scope;

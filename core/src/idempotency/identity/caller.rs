@@ -87,6 +87,11 @@ impl CallerTag {
         digest.part(b"from endpoint").part(&self.0);
         digest.part(auth.request.target.as_str().as_bytes());
         digest.part(auth.identity.to_string().as_bytes());
+
+        // Lookups by POST share a URL, and differ only in their bodies.
+        if let Some(body) = &auth.body {
+            digest.part(body.to_string().as_bytes());
+        }
         Self(digest.finish())
     }
 

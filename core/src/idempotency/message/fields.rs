@@ -332,6 +332,12 @@ impl<'a> Fields<'a> {
     pub fn scalar(&self, field: &FieldSource) -> Option<String> {
         self.get(field).scalar.clone().ok().flatten()
     }
+
+    /// Returns whether the [scalar](Self::scalar) of `field` is a JSON number or boolean.
+    pub fn is_json_literal(&self, field: &FieldSource) -> bool {
+        let start = self.get(field).value_range.start;
+        matches!(field, FieldSource::Json(_)) && self.message.body.get(start) != Some(&b'"')
+    }
 }
 
 impl<'a> From<&'a FieldSource> for Cow<'a, FieldSource> {

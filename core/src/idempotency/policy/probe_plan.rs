@@ -2,21 +2,26 @@
 
 mod template;
 
-use std::time::Duration;
+use std::{collections::HashSet, time::Duration};
 
 use http::StatusCode;
 
 pub use self::template::{Placeholder, ProbePath, Template, Values, escape};
-use super::StatusPattern;
-use crate::idempotency::message::{FieldSource, JsonPointer};
+use super::{
+    StatusPattern,
+    json_template::{JsonTemplate, json_string},
+};
+use crate::idempotency::message::{FieldSource, JsonPointer, RawJson};
 
 /// A route's `probe` settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProbePlan {
     /// The URL of a lookup service that receives the probes, or `None` to probe the upstream.
     pub upstream: Option<String>,
-    /// The path and query of the `GET` request.
+    /// The path and query of the request.
     pub path: ProbePath,
+    /// The body with which the request is a `POST`, or `None` for a `GET`.
+    pub body: Option<JsonTemplate>,
     /// In a probe by status, the statuses that mean "executed". In a search, the statuses of a
     /// response whose body can be searched.
     pub executed: Vec<StatusPattern>,
@@ -56,6 +61,17 @@ pub struct Search {
     /// `probe.fetch`: the path and query of a second request. Its response is replayed instead of
     /// the element that was found.
     pub fetch: Option<ProbePath>,
+    /// `probe.response`: what is replayed instead of the element, with values from it.
+    pub response: Option<JsonTemplate>,
+}
+
+/// One request of a probe.
+#[derive(Debug, PartialEq, Eq)]
+pub struct ProbeRequest {
+    /// The path and query.
+    pub target: String,
+    /// The JSON body of a `POST`, or `None` for a `GET`.
+    pub body: Option<String>,
 }
 
 /// An entry of `probe.match`, such as `"/reference" = "{stamp}"`.
@@ -68,17 +84,51 @@ pub struct MatchCondition {
 }
 
 impl ProbePlan {
-    /// Returns the placeholders that the verdict depends on: those of `probe.match` and
-    /// `probe.path`.
+    /// Returns the request that asks about an operation. The placeholders in `literals` stand for a
+    /// JSON number or boolean, which keeps its type in the body.
+    ///
+    /// # Errors
+    /// Returns a message, which quotes no request data, if a value is missing or unusable.
+    pub fn request(
+        &self,
+        values: Values<'_>,
+        literals: &HashSet<Placeholder>,
+    ) -> Result<ProbeRequest, String> {
+        let fill = |body: &JsonTemplate| {
+            body.fill(|slot| {
+                let value = template::usable_value(values, &slot.name, &slot.placeholder)?;
+
+                // The decoy of a number may not be one.
+                let is_literal =
+                    literals.contains(&slot.placeholder) && RawJson::parse(&value).is_ok();
+                Ok::<_, String>(if is_literal {
+                    value
+                } else {
+                    json_string(&value)
+                })
+            })
+        };
+
+        Ok(ProbeRequest {
+            target: self.path.target(values)?,
+            body: self.body.as_ref().map(fill).transpose()?,
+        })
+    }
+
+    /// Returns the placeholders that the verdict depends on: those of `probe.match`, `probe.path`
+    /// and `probe.body`.
     pub fn placeholders(&self) -> impl Iterator<Item = &Placeholder> {
         let conditions = self.search.iter().flat_map(|search| &search.conditions);
         let in_match = conditions.flat_map(|condition| condition.value.placeholders());
         let in_path = self.path.0.placeholders();
+        let slots = self.body.iter().flat_map(JsonTemplate::slots);
 
-        in_match.chain(in_path)
+        in_match
+            .chain(in_path)
+            .chain(slots.map(|slot| &slot.placeholder))
     }
 
-    /// Returns the placeholders of `probe.match`, `probe.path` and `probe.fetch`.
+    /// Returns those and the placeholders of `probe.fetch`.
     pub fn all_placeholders(&self) -> impl Iterator<Item = &Placeholder> {
         let in_fetch = self
             .fetch()
@@ -112,6 +162,27 @@ impl ProbePlan {
 
         self.placeholders()
             .any(|placeholder| *placeholder == Placeholder::Since)
+    }
+}
+
+impl JsonTemplate {
+    /// Fills `probe.response` from the `element` that a search has found. Each value is copied as it
+    /// is written.
+    ///
+    /// # Errors
+    /// Returns a message, which quotes no data, if a value is missing or repeated.
+    pub fn fill_from_element(&self, element: RawJson<'_>) -> Result<String, String> {
+        self.fill(|slot| {
+            if let Placeholder::Result(pointer) = &slot.placeholder
+                && let Ok(Some(value)) = pointer.select(element)
+            {
+                return Ok(value.text().to_owned());
+            }
+            Err(format!(
+                "probe.response: {{{}}} is missing or repeated",
+                slot.name
+            ))
+        })
     }
 }
 

@@ -313,6 +313,13 @@ impl Policy {
         }
     }
 
+    /// Returns the condition in `release_if` with which the response to a lookup refuses the caller.
+    /// A negated one names no error, and would hold for any response but an event's acknowledgement.
+    pub fn refusal_of_lookup(&self, response: ResponseFields<'_>) -> Option<&Condition> {
+        let mut conditions = self.release_if.iter();
+        conditions.find(|one| !one.is_negated() && response.test(one) == Truth::True)
+    }
+
     /// Fails unless every condition in `unknown_if` and `release_if` is false.
     pub(crate) fn rule_out_failure(
         &self,

@@ -587,6 +587,7 @@ mod tests {
         let total = "header:total".parse().unwrap();
 
         let search = Search {
+            response: None,
             results: settings.contains(&Results).then(|| pointer("")),
             conditions: vec![has_stamp],
             timestamp: settings.contains(&Timestamp).then(|| pointer("/t")),

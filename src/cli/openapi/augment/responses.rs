@@ -16,7 +16,46 @@ use crate::cli::openapi::{
 /// The component name of the schema shared by the added error responses.
 const SCHEMA_NAME: &str = "IdempotencyProblem";
 const STATUS_HEADER: &str = "Idempotency-Status";
-const PROBLEM_TYPE: &str = "application/problem+json";
+
+/// The body of oncegate's errors on one route.
+struct ProblemBody {
+    media_type: &'static str,
+    schema: Value,
+}
+
+impl ProblemBody {
+    fn of(policy: &Policy) -> Self {
+        let Some(template) = &policy.error_json else {
+            return Self {
+                media_type: "application/problem+json",
+                schema: json!({ "$ref": format!("#/components/schemas/{SCHEMA_NAME}") }),
+            };
+        };
+
+        let example = serde_json::from_str(&template.to_string());
+        Self {
+            media_type: "application/json",
+            schema: schema_of(&example.expect("invariant: a template is JSON")),
+        }
+    }
+}
+
+/// Describes the members of `value` and their types, but not their values, which may be secrets.
+fn schema_of(value: &Value) -> Value {
+    match value {
+        Value::Object(members) => {
+            let properties = members
+                .iter()
+                .map(|(name, member)| (name.clone(), schema_of(member)));
+            json!({ "type": "object", "properties": Map::from_iter(properties) })
+        }
+        Value::Array(_) => json!({ "type": "array", "items": {} }),
+        Value::String(_) => json!({ "type": "string" }),
+        Value::Number(_) => json!({ "type": "number" }),
+        Value::Bool(_) => json!({ "type": "boolean" }),
+        Value::Null => json!({}),
+    }
+}
 
 impl OperationEditor<'_> {
     /// Adds the error responses that `copy` lacks, and the status header to all of its responses.
@@ -27,9 +66,10 @@ impl OperationEditor<'_> {
     ) -> Result<(), EditError> {
         let responses = editable_map(get_or_insert(copy, &["responses"], json!({}))?)?;
 
+        let problem = ProblemBody::of(policy);
         let mut error_statuses = Vec::new();
         for (status, description) in additions::error_descriptions(policy) {
-            let response = self.new_error(status, &description)?;
+            let response = self.new_error(status, &description, &problem)?;
             responses.entry(status.to_string()).or_insert(response);
             error_statuses.push(status.to_string());
         }
@@ -53,7 +93,7 @@ impl OperationEditor<'_> {
             let header = json!({ "$ref": format!("#/components/headers/{STATUS_HEADER}") });
             get_or_insert(response, &["headers", STATUS_HEADER], header)?;
             if error_statuses.contains(status) {
-                self.allow_problem_body(response)?;
+                self.allow_problem_body(response, &problem)?;
                 self.make_headers_optional(response)?;
             }
         }
@@ -62,11 +102,16 @@ impl OperationEditor<'_> {
 
     /// Returns the response for a status that the operation does not list. It includes the range,
     /// such as `4XX`, or else the `default` that has covered the status so far.
-    fn new_error(&self, status: u16, description: &str) -> Result<Value, EditError> {
+    fn new_error(
+        &self,
+        status: u16,
+        description: &str,
+        problem: &ProblemBody,
+    ) -> Result<Value, EditError> {
         let declared = &self.operation.value["responses"];
         let range = format!("{}XX", status / 100);
         let Some(overridden) = declared.get(range).or_else(|| declared.get("default")) else {
-            let content = json!({ PROBLEM_TYPE: { "schema": problem_reference() } });
+            let content = json!({ problem.media_type: { "schema": problem.schema } });
             return Ok(json!({ "description": description, "content": content }));
         };
 
@@ -85,16 +130,20 @@ impl OperationEditor<'_> {
     }
 
     /// Makes oncegate's problem document a valid body of `response`, beside any that is valid now.
-    fn allow_problem_body(&self, response: &mut Value) -> Result<(), EditError> {
+    fn allow_problem_body(
+        &self,
+        response: &mut Value,
+        body: &ProblemBody,
+    ) -> Result<(), EditError> {
         let content = editable_map(get_or_insert(response, &["content"], json!({}))?)?;
         // Validators accept any body if a response describes none.
         if content.is_empty() {
-            content.insert(PROBLEM_TYPE.to_owned(), json!({}));
+            content.insert(body.media_type.to_owned(), json!({}));
             content.insert("*/*".to_owned(), json!({}));
         }
 
-        let problem = problem_reference();
-        let mut media_type = match media_type_for_problems(content) {
+        let problem = &body.schema;
+        let mut media_type = match media_type_for(body.media_type, content) {
             Some(declared) => self
                 .document
                 .copy(declared, &[])
@@ -107,12 +156,12 @@ impl OperationEditor<'_> {
         let schema = get_or_insert(&mut media_type, &["schema"], json!({}))?;
         let is_an_alternative = schema["anyOf"]
             .as_array()
-            .is_some_and(|alternatives| alternatives.contains(&problem));
-        if *schema != problem && !is_an_alternative {
+            .is_some_and(|alternatives| alternatives.contains(problem));
+        if schema != problem && !is_an_alternative {
             *schema = json!({ "anyOf": [schema, problem] });
         }
 
-        content.insert(PROBLEM_TYPE.to_owned(), media_type);
+        content.insert(body.media_type.to_owned(), media_type);
         Ok(())
     }
 
@@ -130,13 +179,9 @@ impl OperationEditor<'_> {
     }
 }
 
-fn problem_reference() -> Value {
-    json!({ "$ref": format!("#/components/schemas/{SCHEMA_NAME}") })
-}
-
-/// Returns the most specific entry of `content` that covers a problem document. Media types ignore
+/// Returns the most specific entry of `content` that covers the `wanted` type. Media types ignore
 /// case, and may have parameters (RFC 9110 §8.3.1).
-fn media_type_for_problems(content: &Map<String, Value>) -> Option<&Value> {
+fn media_type_for<'c>(wanted: &str, content: &'c Map<String, Value>) -> Option<&'c Value> {
     let find = |range: &str| {
         content.iter().find_map(|(name, media_type)| {
             let essence = name.split(';').next()?.trim();
@@ -144,11 +189,9 @@ fn media_type_for_problems(content: &Map<String, Value>) -> Option<&Value> {
         })
     };
 
-    content.get(PROBLEM_TYPE).or_else(|| {
-        [PROBLEM_TYPE, "application/*", "*/*"]
-            .into_iter()
-            .find_map(find)
-    })
+    content
+        .get(wanted)
+        .or_else(|| [wanted, "application/*", "*/*"].into_iter().find_map(find))
 }
 
 /// Adds the schema and the header that the extended responses refer to.

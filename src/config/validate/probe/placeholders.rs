@@ -8,7 +8,8 @@ use oncegate_core::{
         FieldSource,
         policy::{
             KeySource,
-            probe_plan::{Placeholder, ProbePath, Template},
+            json_template::JsonTemplate,
+            probe_plan::{Placeholder, ProbePath},
         },
     },
     routes::PathTemplate,
@@ -24,7 +25,7 @@ use crate::config::{
 /// A setting that can contain placeholders.
 #[derive(Clone, Copy, PartialEq)]
 enum Place {
-    /// `probe.path`, which the probe requests first.
+    /// `probe.path` and `probe.body`, which make up the first request.
     Path,
     /// `probe.match`, which recognizes the operation in the response to that request.
     Match,
@@ -42,9 +43,10 @@ struct PlaceholderChecker<'r> {
     lacks_stamp: bool,
 }
 
-/// Checks the placeholders in `probe.match`, `probe.path` and `probe.fetch`.
+/// Checks the placeholders in `probe.match`, `probe.path`, `probe.fetch` and the probe's `body`.
 pub(super) fn check(
     rules: &Rules,
+    body: Option<&JsonTemplate>,
     route_path: Option<&PathTemplate>,
     key_sources: &[Located<KeySource>],
     sink: &mut Sink,
@@ -58,19 +60,44 @@ pub(super) fn check(
     let probe = &rules.probe;
 
     for condition in probe.conditions.values() {
-        checker.check(&condition.value, Place::Match, &condition.span, sink);
+        checker.check(
+            condition.value.named_placeholders(),
+            Place::Match,
+            &condition.span,
+            sink,
+        );
     }
     if let Some(ProbePath(template)) = &probe.path.value {
-        checker.check(template, Place::Path, &probe.path.span, sink);
+        checker.check(
+            template.named_placeholders(),
+            Place::Path,
+            &probe.path.span,
+            sink,
+        );
     }
     if let Some(ProbePath(template)) = &probe.fetch.value {
-        checker.check(template, Place::Fetch, &probe.fetch.span, sink);
+        checker.check(
+            template.named_placeholders(),
+            Place::Fetch,
+            &probe.fetch.span,
+            sink,
+        );
     }
+
+    let slots = body.into_iter().flat_map(JsonTemplate::slots);
+    let in_body = slots.map(|slot| (slot.name.as_str(), &slot.placeholder));
+    checker.check(in_body, Place::Path, &probe.body.0.span, sink);
 }
 
 impl PlaceholderChecker<'_> {
-    fn check(&self, template: &Template, place: Place, span: &Option<Span>, sink: &mut Sink) {
-        for (name, placeholder) in template.named_placeholders() {
+    fn check<'t>(
+        &self,
+        placeholders: impl Iterator<Item = (&'t str, &'t Placeholder)>,
+        place: Place,
+        span: &Option<Span>,
+        sink: &mut Sink,
+    ) {
+        for (name, placeholder) in placeholders {
             if let Err(problem) = self.check_placeholder(name, placeholder, place) {
                 let message = format!("`{{{name}}}` {}", problem.description);
                 sink.error(span.clone(), message).hint(problem.hint);
@@ -194,7 +221,7 @@ const NOT_A_PARAMETER: Problem = Problem {
 };
 
 const ONLY_IN_FETCH: Problem = Problem {
-    description: "is allowed only in `probe.fetch`",
+    description: "is allowed only in `probe.fetch` and `probe.response`",
     hint: "use a value in the request, such as `{json:/order_id}`",
 };
 

@@ -1,12 +1,17 @@
 //! Asks a `forward-auth` endpoint who holds an invented credential, for `oncegate doctor`.
 
 use bytes::Bytes;
-use http::{HeaderName, Request, StatusCode, header, response};
+use http::{HeaderMap, HeaderName, Request, StatusCode, header, response};
 use http_body_util::{BodyExt, Limited};
-use oncegate_core::idempotency::policy::{AuthorizeRequest, ForwardAuth};
+use oncegate_core::idempotency::{
+    FieldSource,
+    policy::{ForwardAuth, Policy, probe_plan::Placeholder},
+};
 use tokio::time::timeout;
 
-use super::{MAX_BODY_BYTES, logged_out_cause, negotiate_body, read_identity};
+use super::{
+    MAX_BODY_BYTES, logged_out_cause, negotiate_body, read_identity, reads_body, refusal_in_body,
+};
 use crate::{
     BoxError,
     proxy::{
@@ -30,8 +35,8 @@ pub(crate) enum StrangerLookup {
     Failed(CheckAnswer),
 }
 
-/// Sends one lookup with an invented credential. `routes` has the settings of all routes that share
-/// the endpoint, and an empty `authority` stands for the upstream's. The credential is also sent in
+/// Sends one lookup with an invented credential. `policies` are those of all routes that share
+/// the request and body of `lookup`, and an empty `authority` stands for the upstream's. The credential is also sent in
 /// `more_headers`.
 ///
 /// Only `oncegate doctor` may call this, because an API may ban the address that it comes from.
@@ -41,15 +46,22 @@ pub(crate) enum StrangerLookup {
 pub(crate) async fn look_up_stranger(
     api: &upstream::Settings,
     authority: &str,
-    endpoint: &AuthorizeRequest,
-    routes: &[&ForwardAuth],
+    lookup: &ForwardAuth,
+    policies: &[&Policy],
     more_headers: &[&HeaderName],
 ) -> Result<StrangerLookup, BoxError> {
+    let endpoint = &lookup.request;
+    let routes = Vec::from_iter(
+        policies
+            .iter()
+            .flat_map(|policy| &policy.scope.forward_auth),
+    );
+
     let token = hex::encode(random_token().0);
     let (mut head, ()) = Request::new(()).into_parts();
     head.method = endpoint.method.clone();
     head.uri = endpoint.target.clone().into();
-    for settings in routes {
+    for settings in &routes {
         for name in &settings.headers {
             head.headers.try_insert(name, token.parse()?)?;
         }
@@ -71,7 +83,8 @@ pub(crate) async fn look_up_stranger(
         version: head.version,
     };
     let head = rewrite_request(head, &hop, RequestKind::Protected, api)?;
-    let request = Box::new(Request::from_parts(head, body::full(Bytes::new())));
+    let body = invented_body(lookup, head.headers.clone(), &token)?;
+    let request = Box::new(Request::from_parts(head, body::full(body.into())));
 
     let upstream = Upstream::new(api.clone());
     let address = LastAddress::default();
@@ -86,8 +99,8 @@ pub(crate) async fn look_up_stranger(
             return Ok(StrangerLookup::Failed(CheckAnswer::Loop));
         }
 
-        let is_id_in_body = routes.iter().any(|settings| settings.identity.reads_body());
-        let body = if head.status.is_success() && is_id_in_body {
+        let needs_body = routes.iter().any(|settings| reads_body(settings));
+        let body = if head.status.is_success() && needs_body {
             let limited = Limited::new(body, MAX_BODY_BYTES as usize);
             limited.collect().await?.to_bytes()
         } else {
@@ -102,6 +115,12 @@ pub(crate) async fn look_up_stranger(
             // Any path may get an empty page, or a redirect that corrects its host or its slash.
             200..=299 if body.is_empty() && is_html(&head) => false,
             300..=399 if !auth_request::leads_to_another_path(&head, endpoint) => false,
+            _ if policies
+                .iter()
+                .any(|policy| refusal_in_body(policy, &head, &body).is_some()) =>
+            {
+                true
+            }
             _ => routes
                 .iter()
                 .any(|settings| logged_out_cause(&head, &body, settings).is_some()),
@@ -122,6 +141,22 @@ pub(crate) async fn look_up_stranger(
     timeout(api.response_timeout, exchange)
         .await
         .map_err(|_| AuthError::TimedOut)?
+}
+
+/// Returns the body of `lookup`, with `token` for each header that `headers` lacks.
+fn invented_body(
+    lookup: &ForwardAuth,
+    mut headers: HeaderMap,
+    token: &str,
+) -> Result<String, BoxError> {
+    for slot in lookup.body.iter().flat_map(|body| body.slots()) {
+        if let Placeholder::Field(FieldSource::Header(name)) = &slot.placeholder {
+            headers.try_entry(name)?.or_try_insert(token.parse()?)?;
+        }
+    }
+    Ok(lookup
+        .body_for(&headers)
+        .ok_or("forward_auth.body cannot be filled")?)
 }
 
 fn is_html(head: &response::Parts) -> bool {

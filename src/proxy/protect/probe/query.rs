@@ -14,7 +14,7 @@ use oncegate_core::idempotency::{
     message::RawJson,
     policy::{
         Policy,
-        probe_plan::{Placeholder, ProbePath, Search, Values},
+        probe_plan::{Placeholder, ProbePath, ProbeRequest, Search, Values},
     },
     probe::{control::Control, decoy::decoy, verdict::Verdict},
     record::response::{is_replayable, replayable_headers},
@@ -82,8 +82,8 @@ impl<'a> Probe<'a> {
         let policy = &self.requester.route.policy;
         let values = &|placeholder: &Placeholder| subject.values.get(placeholder).cloned();
 
-        let target = plan.path.target(values)?;
-        let fetched = self.requester.get(plan, "probe.path", &target).await?;
+        let request = plan.request(values, &subject.literals)?;
+        let fetched = self.requester.ask(plan, "probe.path", request).await?;
         let fetched = without_api_error(policy, "probe.path", fetched)?;
 
         let response = fetched.response();
@@ -107,8 +107,8 @@ impl<'a> Probe<'a> {
         let policy = &self.requester.route.policy;
         let values = &|placeholder: &Placeholder| subject.values.get(placeholder).cloned();
 
-        let target = plan.path.target(values)?;
-        let results = self.requester.get(plan, "probe.path", &target).await?;
+        let request = plan.request(values, &subject.literals)?;
+        let results = self.requester.ask(plan, "probe.path", request).await?;
         let results = without_api_error(policy, "probe.path", results)?;
 
         // `oncegate explain --probe` shows the element that comes closest to `probe.match`.
@@ -133,9 +133,15 @@ impl<'a> Probe<'a> {
                 let fetched = self.fetch(plan, fetch_path, element, values).await?;
                 without_api_error(policy, "probe.fetch", fetched)?
             }
+            (Some(element), None) if let Some(template) = &search.response => {
+                let json = template.fill_from_element(element)?;
+                let built = results.with_json(json, policy.max_response_body);
+                without_api_error(policy, "probe.response", built)?
+            }
             // `probe.results` points to a list in the body. Only the matching element is replayed.
             (Some(element), None) if search.results.is_some() => {
-                let only_element = results.with_element(element);
+                let only_element =
+                    results.with_json(element.text().to_owned(), policy.max_response_body);
                 without_api_error(policy, "probe.results", only_element)?
             }
             // Without `probe.results`, the whole body is the element, and an API error in it is
@@ -181,8 +187,12 @@ impl<'a> Probe<'a> {
         };
         let target = path.target(&values_with_result)?;
 
-        let mut fetched = self.requester.get(plan, "probe.fetch", &target).await?;
-        // `get` leaves the body unread for any status that is not in `probe.executed`.
+        let request = ProbeRequest {
+            target: target.clone(),
+            body: None,
+        };
+        let mut fetched = self.requester.ask(plan, "probe.fetch", request).await?;
+        // `ask` leaves the body unread for any status that is not in `probe.executed`.
         if fetched.body == StoredBody::NotLoaded {
             let status = fetched.status.as_u16();
             let reason = format!("probe.fetch: status {status} is not in probe.executed");
@@ -223,8 +233,8 @@ impl<'a> Probe<'a> {
         if let Some(trace) = &mut self.requester.trace {
             trace.push("control: the same probe for an operation that does not exist".to_owned());
         }
-        let target = plan.path.target(values)?;
-        let fetched = self.requester.get(plan, "control", &target).await?;
+        let request = plan.request(values, &subject.literals)?;
+        let fetched = self.requester.ask(plan, "control", request).await?;
 
         let verdict = plan.control(subject.started_at, values, &fetched.response())?;
         correct_for_api_error(verdict, &fetched, policy)

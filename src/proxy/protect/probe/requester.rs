@@ -1,4 +1,4 @@
-//! Sends one GET request of a probe, with the caller's credentials, and reads its response.
+//! Sends one request of a probe, with the caller's credentials, and reads its response.
 
 use bytes::Bytes;
 use http::{
@@ -8,9 +8,10 @@ use oncegate_core::{
     idempotency::{
         NotStored, Overload, ProbePlan, StoredBody, WallMillis,
         identity::header_names::{Kind, Name, selects_operation},
-        message::{RawJson, request::filter_headers},
+        message::request::filter_headers,
         policy::{
             AuthorizeRequest, Policy,
+            probe_plan::ProbeRequest,
             response_conditions::{PossibleFailure, ResponseFields},
         },
         probe::verdict::ProbeResponse,
@@ -39,7 +40,7 @@ use crate::{
 /// The headers in `fingerprint.headers` affect what a request means, so all of them count, except:
 ///
 /// - those that describe the client's body, such as `Content-Type`;
-/// - those that would change what the GET does, such as `If-Match`, `Range` or a method override;
+/// - those that would change what the probe does, such as `If-Match`, `Range` or a method override;
 /// - the idempotency key, if the route does not forward it.
 fn selects_data(policy: &Policy, name: &HeaderName) -> bool {
     // Some servers treat `_` in a header name like `-`.
@@ -86,24 +87,30 @@ impl Requester<'_> {
         matches!(self.destination, Destination::Probed { .. }).then(|| self.destination.clone())
     }
 
-    /// Sends a GET for `target`, a path and query, and waits up to `response_timeout`. `label`
-    /// names the request in error messages, for example as `probe.path` or `control`.
-    pub(super) async fn get(
+    /// Sends `request`, and waits up to `response_timeout`. `label` names it in error messages, for
+    /// example as `probe.path` or `control`.
+    pub(super) async fn ask(
         &mut self,
         plan: &ProbePlan,
         label: &str,
-        target: &str,
+        request: ProbeRequest,
     ) -> Result<Fetched, Failure> {
+        let head = self.build_head(plan, label, &request);
+        let ProbeRequest { target, body } = request;
+
         let settings = self.upstream.settings();
         if let Some(trace) = &mut self.trace
             && let Some(address) = settings.targets.first()
         {
-            trace.push(format!("GET {address}{target}"));
+            trace.push(match &body {
+                Some(body) => format!("POST {address}{target} {body}"),
+                None => format!("GET {address}{target}"),
+            });
         }
 
-        let head = self.build_head(plan, label, target)?;
+        let request = Request::from_parts(head?, body.unwrap_or_default().into());
         let address = LastAddress::default();
-        let sending = self.send(plan, label, head, &address);
+        let sending = self.send(plan, label, request, &address);
         let result = timeout(settings.response_timeout, sending).await;
         failpoint::hit(Point::ProbeResponse);
 
@@ -113,20 +120,29 @@ impl Requester<'_> {
         })
     }
 
-    fn build_head(&self, plan: &ProbePlan, label: &str, target: &str) -> Result<Parts, Failure> {
+    fn build_head(
+        &self,
+        plan: &ProbePlan,
+        label: &str,
+        request: &ProbeRequest,
+    ) -> Result<Parts, Failure> {
         let policy = &self.route.policy;
         let cannot_forward =
             || Failure::of_request(label, "the client's headers cannot be forwarded");
 
         // The values in `target` are percent-encoded, so only its length can make it invalid.
-        let Ok(target) = target.parse() else {
+        let Ok(target) = request.target.parse() else {
             return Err(Failure::of_request(label, "too long"));
         };
 
         // `with_credentials` keeps only what the upstream needs to accept the client's credentials.
         // It also builds the requests that authorize a caller, hence the type of `endpoint`.
         let endpoint = AuthorizeRequest {
-            method: Method::GET,
+            method: if request.body.is_some() {
+                Method::POST
+            } else {
+                Method::GET
+            },
             target,
             written: None,
         };
@@ -142,6 +158,10 @@ impl Requester<'_> {
             .extend(filter_headers(&self.head.headers, is_needed));
 
         let mut head = (self.rewrite)(head).ok_or_else(cannot_forward)?;
+
+        if request.body.is_some() {
+            auth_request::label_as_json(&mut head).map_err(|_| cannot_forward())?;
+        }
 
         // A cached "not found" would cause the operation to be executed again.
         let no_cache = HeaderValue::from_static("no-cache");
@@ -164,12 +184,12 @@ impl Requester<'_> {
         &mut self,
         plan: &ProbePlan,
         label: &str,
-        head: Parts,
+        request: Request<Bytes>,
         address: &LastAddress,
     ) -> Result<Fetched, Failure> {
         failpoint::hit(Point::ProbeRequest);
 
-        let request = Box::new(Request::from_parts(head, body::full(Bytes::new())));
+        let request = Box::new(request.map(body::full));
         let result = passthrough::send(
             self.upstream,
             self.permit,
@@ -281,8 +301,9 @@ pub(super) struct Fetched {
 }
 
 impl Fetched {
-    /// Returns a response whose body is only `element`, one member of a JSON list in this body.
-    pub(super) fn with_element(&self, element: RawJson<'_>) -> Self {
+    /// Returns a response whose body is `json`, which was built from this one's. Like any other, it
+    /// is not stored if it has more than `limit` bytes.
+    pub(super) fn with_json(&self, json: String, limit: u64) -> Self {
         // Without these, a script on another origin could not read the replay.
         let mut headers = HeaderMap::from_iter(cors::response_headers(&self.headers));
         headers.insert(
@@ -290,13 +311,19 @@ impl Fetched {
             HeaderValue::from_static("application/json"),
         );
 
+        let body = if json.len() as u64 > limit {
+            StoredBody::NotStored(NotStored::TooLarge)
+        } else {
+            StoredBody::Full {
+                bytes: json.into(),
+                trailers: Vec::new(),
+            }
+        };
+
         Self {
             status: StatusCode::OK,
             headers,
-            body: StoredBody::Full {
-                bytes: element.text().to_owned().into(),
-                trailers: Vec::new(),
-            },
+            body,
             received_at: self.received_at,
         }
     }

@@ -4,7 +4,10 @@
 //! The probe looks for the *first attempt*, the request that created the record. The record has
 //! that attempt's time and stamp. The other values are read from the retry that causes the probe.
 
-use std::{collections::HashMap, sync::Arc};
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+};
 
 use http::{HeaderMap, request::Parts};
 use oncegate_core::{
@@ -27,6 +30,8 @@ pub(crate) struct Subject {
     /// The value of each placeholder in the probe's settings. A placeholder has no entry if its
     /// value is missing, is unreadable or cannot identify the operation.
     pub(crate) values: HashMap<Placeholder, String>,
+    /// The placeholders whose value is a JSON number or boolean in the request.
+    pub(super) literals: HashSet<Placeholder>,
     pub(super) started_at: WallMillis,
     pub(super) quoted_key: Option<String>,
 }
@@ -59,6 +64,7 @@ impl Subject {
         attempt: FirstAttempt,
     ) -> Self {
         let mut values = HashMap::new();
+        let mut literals = HashSet::new();
         for placeholder in route
             .policy
             .probe()
@@ -80,7 +86,13 @@ impl Subject {
                     Some(timestamp::rfc3339_seconds(since))
                 }
                 Placeholder::Parameter(name) => route.matcher.path.parameter(name, head.uri.path()),
-                Placeholder::Field(field) => fields.get(field),
+                Placeholder::Field(field) => {
+                    let value = fields.get(field);
+                    if value.is_some_and(|value| value.is_literal) {
+                        literals.insert(placeholder.clone());
+                    }
+                    value.map(|value| value.text.clone())
+                }
                 // `{result:/POINTER}` is read later, from the list element that the probe finds.
                 Placeholder::Result(_) => None,
             };
@@ -92,6 +104,7 @@ impl Subject {
 
         Self {
             values,
+            literals,
             started_at: attempt.started_at,
             quoted_key: quoted_key(&route.policy, &head.headers, key),
         }

@@ -1,5 +1,6 @@
 //! Asking the upstream about an unknown outcome.
 
+mod by_post;
 mod conditions;
 mod control;
 mod lookup_service;

@@ -38,7 +38,7 @@ pub enum Placeholder {
 }
 
 impl Placeholder {
-    fn parse(name: &str) -> Result<Self, ParseSourceError> {
+    pub(crate) fn parse(name: &str) -> Result<Self, ParseSourceError> {
         if let Some(pointer) = name.strip_prefix("result:") {
             return JsonPointer::parse(pointer).map(Self::Result);
         }
@@ -137,11 +137,9 @@ impl Template {
         for part in &self.parts {
             text.push_str(&part.prefix);
 
-            let encoded = match values(&part.placeholder) {
-                Some(value) if is_usable(&value) => encode(&text, value),
-                Some(_) | None => Err("is missing, unreadable, empty or a dot segment"),
-            };
-            let encoded = encoded.map_err(|problem| format!("{{{}}} {problem}", part.name))?;
+            let value = usable_value(values, &part.name, &part.placeholder)?;
+            let encoded =
+                encode(&text, value).map_err(|problem| format!("{{{}}} {problem}", part.name))?;
             text.push_str(&encoded);
         }
 
@@ -168,10 +166,15 @@ fn split_braced(text: &str) -> Option<(&str, &str)> {
     Some((name, rest))
 }
 
-/// Returns whether a placeholder may have `value`. An API may ignore an empty filter, and escaping
-/// does not neutralize a dot segment (RFC 3986 §6.2.2.2).
-fn is_usable(value: &str) -> bool {
-    !value.is_empty() && !is_dot_segment(value)
+/// Returns the value of the `placeholder` with `name`, if it may have it. An API may ignore an empty
+/// filter, and escaping does not neutralize a dot segment (RFC 3986 §6.2.2.2).
+pub(super) fn usable_value(
+    values: Values<'_>,
+    name: &str,
+    placeholder: &Placeholder,
+) -> Result<String, String> {
+    let value = values(placeholder).filter(|value| !value.is_empty() && !is_dot_segment(value));
+    value.ok_or_else(|| format!("{{{name}}} is missing, unreadable, empty or a dot segment"))
 }
 
 fn is_dot_segment(segment: &str) -> bool {

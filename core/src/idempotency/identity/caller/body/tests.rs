@@ -29,6 +29,7 @@ fn rules(sources: &[ScopeSource], names: &[&str]) -> ScopeRules {
 
 fn with_lookup(names: &[&str], verified: &[&'static str]) -> ScopeRules {
     let auth = ForwardAuth {
+        body: None,
         request: AuthorizeRequest {
             method: Method::GET,
             target: "/me".parse().unwrap(),

@@ -1,0 +1,191 @@
+//! Builds and checks the JSON templates of a route: `forward_auth.body`, `probe.body`,
+//! `probe.response` and `error_json`. The module `probe` checks the placeholders of a probe's body.
+
+use std::sync::Arc;
+
+use oncegate_core::idempotency::{
+    FieldSource,
+    policy::{
+        Mode, Policy,
+        condition::Condition,
+        json_template::{JsonTemplate, Slot, TemplateError},
+        probe_plan::Placeholder,
+    },
+};
+use serde_json::Value;
+
+use crate::{
+    config::{file::Rules, sink::Sink, types::json_table::JsonTable, value::Located},
+    proxy::protect::auth_request,
+};
+
+/// The members that name the operation in GraphQL, in JSON-RPC and for Parse Server.
+const OPERATION_MEMBERS: [&str; 4] = ["/query", "/operationName", "/method", "/_method"];
+
+/// Returns `None` after an error has been reported. `is_parameter` accepts the names of the
+/// setting's own placeholders.
+pub(super) fn parse(
+    table: &JsonTable,
+    is_parameter: &dyn Fn(&str) -> bool,
+    sink: &mut Sink,
+) -> Option<JsonTemplate> {
+    let Located { value, span } = &table.0;
+
+    let error = match JsonTemplate::parse(value, is_parameter) {
+        Ok(template) => {
+            for member in value.values() {
+                warn_of_unknown_names(member, &template, table, sink);
+            }
+            return Some(template);
+        }
+        Err(error) => error,
+    };
+
+    let diagnostic = sink.error(span.clone(), error.to_string());
+    match error {
+        TemplateError::NotWhole(name) => diagnostic.hint(format!(
+            "give it a string of its own, such as a GraphQL variable; if the braces are text, \
+             write `{{ {name} }}`"
+        )),
+        TemplateError::Invalid { .. } => diagnostic.hint("for example `{json:/order_id}`"),
+    };
+    None
+}
+
+/// A misspelled placeholder would be sent as text, and a probe would then find nothing.
+fn warn_of_unknown_names(
+    value: &Value,
+    template: &JsonTemplate,
+    table: &JsonTable,
+    sink: &mut Sink,
+) {
+    let elements = value.as_array().into_iter().flatten();
+    let members = value
+        .as_object()
+        .into_iter()
+        .flat_map(|object| object.values());
+    for part in elements.chain(members) {
+        warn_of_unknown_names(part, template, table, sink);
+    }
+
+    let is_word = |name: &str| {
+        name.bytes()
+            .all(|byte| byte.is_ascii_lowercase() || byte == b'_')
+    };
+    if let Some(text) = value.as_str()
+        && let Some(name) = text
+            .strip_prefix('{')
+            .and_then(|rest| rest.strip_suffix('}'))
+        && !name.is_empty()
+        && is_word(name)
+        && template.slots().iter().all(|slot| slot.name != name)
+    {
+        let message = format!("`{text}` is not a placeholder here, and is sent as text");
+        let hint = format!("correct its name; if it is text, write `{{ {name} }}`");
+        sink.warning(table.0.span.clone(), message).hint(hint);
+    }
+}
+
+/// Reports each placeholder that `is_allowed` does not accept. `allowed` describes the others.
+fn restrict(
+    template: &JsonTemplate,
+    table: &JsonTable,
+    is_allowed: impl Fn(&Placeholder) -> bool,
+    allowed: &str,
+    sink: &mut Sink,
+) {
+    for slot in template.slots() {
+        if !is_allowed(&slot.placeholder) {
+            let message = format!("`{{{}}}` is not allowed here", slot.name);
+            sink.error(table.0.span.clone(), message).hint(allowed);
+        }
+    }
+}
+
+pub(super) fn resolve_error_json(table: &JsonTable, sink: &mut Sink) -> Option<Arc<JsonTemplate>> {
+    if !table.is_set() {
+        return None;
+    }
+
+    let template = parse(table, &|name| matches!(name, "detail" | "type"), sink)?;
+    let is_allowed = |placeholder: &Placeholder| matches!(placeholder, Placeholder::Parameter(_));
+    let allowed = "`error_json` takes only `{detail}` and `{type}`";
+    restrict(&template, table, is_allowed, allowed, sink);
+    Some(Arc::new(template))
+}
+
+pub(super) fn resolve_probe_response(table: &JsonTable, sink: &mut Sink) -> Option<JsonTemplate> {
+    if !table.is_set() {
+        return None;
+    }
+
+    // A value of the request may be a credential, which must not be stored.
+    let template = parse(table, &|_| false, sink)?;
+    let is_allowed = |placeholder: &Placeholder| matches!(placeholder, Placeholder::Result(_));
+    let allowed = "`probe.response` takes only `{result:/POINTER}`, and `{result:}` for the whole \
+                   element; `replay.echo` copies an `id` from the retry";
+    restrict(&template, table, is_allowed, allowed, sink);
+    Some(template)
+}
+
+/// Checks the bodies that oncegate sends for `policy`, which was built from `rules`. `when` has the
+/// conditions of its route.
+pub(super) fn check_requests(rules: &Rules, when: &[Condition], policy: &Policy, sink: &mut Sink) {
+    if policy.mode == Mode::Off {
+        return;
+    }
+
+    let lookup = policy.scope.forward_auth.as_ref();
+    if let Some(template) = lookup.and_then(|auth| auth.body.as_ref()) {
+        let table = &rules.forward_auth.body;
+        let is_carried = |placeholder: &Placeholder| {
+            matches!(placeholder, Placeholder::Field(FieldSource::Header(name))
+                if auth_request::carries(policy, name))
+        };
+        let allowed = "`forward_auth.body` takes only `{header:NAME}`, for a header that the lookup \
+                       carries; list it in `forward_auth.headers`, and a field of the body in \
+                       `caller_headers.from_body` too";
+        restrict(template, table, is_carried, allowed, sink);
+        check_operation_is_fixed(template, table, when, policy, sink);
+    }
+
+    if let Some(template) = policy.probe().and_then(|plan| plan.body.as_ref()) {
+        check_operation_is_fixed(template, &rules.probe.body, when, policy, sink);
+    }
+}
+
+/// A client who chose the operation could make oncegate repeat a write, even in a background check.
+fn check_operation_is_fixed(
+    template: &JsonTemplate,
+    table: &JsonTable,
+    when: &[Condition],
+    policy: &Policy,
+    sink: &mut Sink,
+) {
+    // `when` may also tell kinds of credential apart, and the request needs the client's.
+    let is_credential = |field: &FieldSource| {
+        let mut credentials = policy.scope.body_fields();
+        credentials.any(|credential| credential.source() == field)
+    };
+    let in_when = when
+        .iter()
+        .map(|condition| &condition.field)
+        .filter(|field| matches!(field, FieldSource::Json(_)) && !is_credential(field))
+        .map(FieldSource::name);
+    let selecting = Vec::from_iter(in_when.chain(OPERATION_MEMBERS));
+
+    for Slot { name, pointer, .. } in template.slots() {
+        // Go's and ASP.NET's parsers ignore the case of a member's name.
+        if selecting
+            .iter()
+            .any(|other| other.eq_ignore_ascii_case(pointer))
+        {
+            let message = format!(
+                "`{{{name}}}` at `{pointer}` would let a client choose what this request does"
+            );
+            let hint = "write the name or the query of a read there, and pass the client's values \
+                        in other members";
+            sink.error(table.0.span.clone(), message).hint(hint);
+        }
+    }
+}
