@@ -6,12 +6,26 @@ import signal
 import sys
 
 from . import BenchmarkError
-from .commands import compare, credentials, deploy, listing, migrate, ports, postgres, scaling, sizes, train, verdicts
+from .commands import (
+    compare,
+    credentials,
+    deploy,
+    listing,
+    lookups,
+    migrate,
+    ports,
+    postgres,
+    scaling,
+    sizes,
+    train,
+    verdicts,
+)
 
 COMMANDS = {
     "compare": compare,
     "sizes": sizes,
     "credentials": credentials,
+    "lookups": lookups,
     "scaling": scaling,
     "postgres": postgres,
     "migrate": migrate,
