@@ -11,6 +11,7 @@ mod rows;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    hash::{BuildHasher, RandomState},
     io::{self, BufRead, BufReader, Read},
     path::Path,
 };
@@ -145,26 +146,22 @@ pub(super) fn read(file: &Path, default_reason: Option<&str>) -> Result<Rows, Cl
 }
 
 /// The result of validating the rows that have been read.
+#[derive(Default)]
 struct ParsedFile {
     rows: RowsBuilder,
     errors: Vec<LineError>,
     unlisted_errors: usize,
     /// The names of the unknown columns that have a value.
     ignored_columns: BTreeSet<String>,
-    /// The line of each record's verdict. A hash table would need much more memory while it grows.
-    verdict_lines: BTreeMap<RecordId, usize>,
+    /// The line of each record's verdict, by a hash of its ID. Whole IDs or a hash table would need
+    /// much more memory. A collision only refuses the file, and the next run has another hash key.
+    verdict_lines: BTreeMap<u64, usize>,
+    hasher: RandomState,
 }
 
 impl ParsedFile {
     fn read(input: impl Read, default_reason: Option<&str>) -> io::Result<Self> {
-        let mut parsed = Self {
-            rows: RowsBuilder::new(),
-            errors: Vec::new(),
-            unlisted_errors: 0,
-            ignored_columns: BTreeSet::new(),
-            verdict_lines: BTreeMap::new(),
-        };
-
+        let mut parsed = Self::default();
         let result = read_raw_rows(BufReader::new(input), &mut |row| {
             let line = row.line;
             if let Err(message) = parsed.add_row(row, default_reason) {
@@ -188,7 +185,8 @@ impl ParsedFile {
         let row = fields.to_row(raw.line, default_reason)?;
 
         if row.verdict.is_some() {
-            let earlier_line = self.verdict_lines.insert(row.id, row.line);
+            let id_hash = self.hasher.hash_one(row.id);
+            let earlier_line = self.verdict_lines.insert(id_hash, row.line);
             if let Some(other) = earlier_line {
                 return Err(format!(
                     "this record also has a verdict on line {other}; remove one of them"

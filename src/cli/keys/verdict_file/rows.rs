@@ -4,17 +4,21 @@
 //! read-only. The rows therefore stay in memory. They are compressed, because their responses and
 //! reasons are much alike.
 
-use std::io::{BufReader, BufWriter, Write};
+use std::io::{BufReader, Write};
 
 use flate2::{Compression, bufread::DeflateDecoder, write::DeflateEncoder};
 
 use super::Row;
 
+/// Rows are compressed in blocks, because one buffer would need twice its size while it grows.
+const BLOCK_BYTES: usize = 64 << 10;
+
 const IN_MEMORY: &str = "invariant: rows can be written to memory, and read back";
 
+#[derive(Default)]
 pub(in crate::cli::keys) struct Rows {
-    /// One JSON value for each row, compressed together.
-    compressed: Vec<u8>,
+    /// Each block is a compressed sequence of rows in JSON.
+    blocks: Vec<Box<[u8]>>,
     count: usize,
 }
 
@@ -24,38 +28,44 @@ impl Rows {
     }
 
     pub(in crate::cli::keys) fn iter(&self) -> impl Iterator<Item = Row> {
-        let json = BufReader::new(DeflateDecoder::new(self.compressed.as_slice()));
-        let rows = serde_json::Deserializer::from_reader(json).into_iter::<Row>();
+        let rows = self.blocks.iter().flat_map(|block| {
+            let json = BufReader::new(DeflateDecoder::new(&**block));
+            serde_json::Deserializer::from_reader(json).into_iter::<Row>()
+        });
         rows.map(|row| row.expect(IN_MEMORY))
     }
 }
 
+#[derive(Default)]
 pub(super) struct RowsBuilder {
-    json: BufWriter<DeflateEncoder<Vec<u8>>>,
-    count: usize,
+    rows: Rows,
+    /// The rows that are not in a block yet.
+    json: Vec<u8>,
 }
 
 impl RowsBuilder {
-    pub(super) fn new() -> Self {
-        Self {
-            json: BufWriter::new(DeflateEncoder::new(Vec::new(), Compression::fast())),
-            count: 0,
-        }
-    }
-
     pub(super) fn push(&mut self, row: &Row) {
         serde_json::to_writer(&mut self.json, row).expect(IN_MEMORY);
-        self.count += 1;
+        self.rows.count += 1;
+
+        if self.json.len() >= BLOCK_BYTES {
+            self.end_block();
+        }
     }
 
     pub(super) fn finish(mut self) -> Rows {
-        self.json.flush().expect(IN_MEMORY);
-        let (encoder, _empty_buffer) = self.json.into_parts();
+        self.end_block();
+        self.rows
+    }
 
-        Rows {
-            compressed: encoder.finish().expect(IN_MEMORY),
-            count: self.count,
-        }
+    fn end_block(&mut self) {
+        let mut encoder = DeflateEncoder::new(Vec::new(), Compression::default());
+        encoder.write_all(&self.json).expect(IN_MEMORY);
+        let block = encoder.finish().expect(IN_MEMORY);
+
+        // The copy has no spare capacity.
+        self.rows.blocks.push(block.as_slice().into());
+        self.json.clear();
     }
 }
 
