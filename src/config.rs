@@ -47,7 +47,7 @@ pub(crate) use self::{
     layers::{FILE_VARIABLE, Flags},
     revision::{Key, Revision},
     types::units::{format_duration, format_size},
-    validate::{reference::is_credential_name, route_rules::min_lease},
+    validate::{reference::has_credential_name, route_rules::min_lease},
 };
 pub use self::{
     diagnostic::{render, to_json},

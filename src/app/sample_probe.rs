@@ -17,7 +17,7 @@ use oncegate_core::{
 };
 
 use crate::{
-    config::{Settings, is_credential_name},
+    config::{Settings, has_credential_name},
     proxy::protect::probe::{Proof, Subject, run_for_operator},
     telemetry::timestamp,
 };
@@ -180,9 +180,11 @@ impl SampleProbe<'_> {
             .iter()
             .any(|source| source.name() == field.name());
 
-        let is_in_body = scope.body_fields().any(|other| other.source() == field);
+        let is_in_body = scope
+            .body_fields()
+            .any(|other| other.source().is_same_field(field));
 
-        identifies_caller || is_in_body || is_credential_name(field.name())
+        identifies_caller || is_in_body || has_credential_name(field)
     }
 }
 

@@ -134,6 +134,16 @@ impl<'a> Message<'a> {
         })
     }
 
+    /// Returns the bytes of the field `body`, which may be empty and need not be UTF-8.
+    pub(super) fn trimmed_body(&self) -> Result<&'a [u8], ExtractError> {
+        let body = self.typed_body()?;
+        body.check_charset()?;
+
+        let trimmed = body.content.trim_ascii();
+        check_length(trimmed)?;
+        Ok(trimmed)
+    }
+
     fn content_type(&self) -> Result<&'a [u8], ExtractError> {
         match single_header(self.headers, header::CONTENT_TYPE) {
             Ok(Some(value)) => Ok(value.as_bytes()),
@@ -224,6 +234,14 @@ impl FieldSource {
         }
     }
 
+    /// Returns whether both can read the same value, as `xml:/a/b` and `xml:/a/b[1]` do.
+    pub fn is_same_field(&self, other: &Self) -> bool {
+        if let (Self::Xml(ours), Self::Xml(theirs)) = (self, other) {
+            return ours.is_same_node(theirs);
+        }
+        self == other
+    }
+
     /// Returns whether the value is in the body.
     pub fn reads_body(&self) -> bool {
         match self {
@@ -297,8 +315,8 @@ pub enum ParseSourceError {
     Pointer,
     /// The text after `xml:` is not a path of local names.
     #[error(
-        "expected element names without prefixes, as in `/Envelope/Body/Order`; a last step `@id` \
-         is an attribute"
+        "expected element names without prefixes, as in `/Envelope/Body/Order`; `Item[2]` is the \
+         second `Item`, and a last step `@id` is an attribute"
     )]
     XmlPath,
     /// The name after `form:` or `query:` is empty, is padded with whitespace or contains a control

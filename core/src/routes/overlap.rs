@@ -98,7 +98,7 @@ impl<'t> Overlaps<'t> {
     /// Returns the routes that [take requests from](Route::takes_requests_from) `route`, even if
     /// they are hidden. The stored ID settings list these, so the result must never change.
     pub(super) fn ahead_of(&self, route: &Route) -> Vec<&'t Route> {
-        let mut ahead = self.overlapping(&route.matcher);
+        let mut ahead = self.index.may_overlap(&route.matcher);
         ahead.retain(|other| other.takes_requests_from(route));
         ahead
     }

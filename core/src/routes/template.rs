@@ -136,6 +136,12 @@ impl Segment {
     }
 }
 
+/// The case-folded texts that a segment of a template requires.
+pub(super) enum FoldedSegment<'t> {
+    Literal(&'t str),
+    Parameter { prefix: &'t str, suffix: &'t str },
+}
+
 /// The syntax of a template segment with braces: `prefix{name}suffix` or `{*name}`.
 struct Braces<'a> {
     prefix: &'a str,
@@ -364,12 +370,14 @@ impl PathTemplate {
             .chain(iter::once(end))
     }
 
-    /// Returns the position and the case-folded text of each segment without a parameter.
-    pub(super) fn folded_literals(&self) -> impl Iterator<Item = (usize, &str)> {
-        let segments = self.segments.iter().enumerate();
-        segments.filter_map(|(position, segment)| match segment {
-            Segment::Literal(text) => Some((position, text.folded.as_str())),
-            Segment::Parameter(_) => None,
+    /// Returns the segments, except for a final `{*name}`.
+    pub(super) fn folded_segments(&self) -> impl Iterator<Item = FoldedSegment<'_>> {
+        self.segments.iter().map(|segment| match segment {
+            Segment::Literal(text) => FoldedSegment::Literal(&text.folded),
+            Segment::Parameter(parameter) => FoldedSegment::Parameter {
+                prefix: &parameter.prefix.folded,
+                suffix: &parameter.suffix.folded,
+            },
         })
     }
 

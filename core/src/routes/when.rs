@@ -35,6 +35,10 @@ use crate::idempotency::{
     policy::{Mode, condition::Condition},
 };
 
+/// The longest value that a pattern in `when` is tested against. Any client can send one, and it
+/// may be tested for each route of its path.
+const MAX_MATCHED_BYTES: usize = 64 << 10;
+
 /// Why a condition did not hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FailureCause {
@@ -83,12 +87,12 @@ impl<'r> Evaluator<'r> {
     ) -> Self {
         // One path may have both `json:` and `xml:` conditions. If the body parses in one format,
         // the conditions in the other are false and not undecided, so this is determined first.
-        // `Ok` shows that the body was parsed. So do `Ambiguous` (the field is repeated) and
+        // No error shows that the body was parsed. So do `Ambiguous` (a repeated field) and
         // `DependsOnDtd` (an XML DTD could change it), which concern one field and not the body.
         let was_parsed = |condition: &Condition| {
             matches!(
-                condition.holds_for(fields.get(&condition.field)),
-                Ok(_) | Err(ExtractError::Ambiguous | ExtractError::DependsOnDtd)
+                condition.error_for(fields.get(&condition.field)),
+                None | Some(ExtractError::Ambiguous | ExtractError::DependsOnDtd)
             )
         };
         let is_body_parsed = is_body_read
@@ -144,6 +148,12 @@ impl<'r> Evaluator<'r> {
         let reading = self.fields.get(field);
         if reading.is_member_of_array && batch_could_bypass(route) {
             return Err(ExtractError::MemberOfArray);
+        }
+
+        if condition.pattern().is_some()
+            && matches!(&reading.scalar, Ok(Some(value)) if value.len() > MAX_MATCHED_BYTES)
+        {
+            return Err(ExtractError::TooLarge);
         }
 
         match condition.holds_for(reading) {

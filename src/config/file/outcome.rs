@@ -33,8 +33,9 @@ pub(in crate::config) struct StatusLists {
     #[schemars(extend("default" = []))]
     pub(in crate::config) unknown: List<StatusPattern>,
     /// Conditions that mean that the request was not executed, although its status is stored. Their
-    /// form is `json:/POINTER=VALUE`, `xml:/PATH=VALUE`, `header:NAME=VALUE` or `body=TEXT`. A
-    /// match releases the key if every condition with a value in `unknown_if` is certainly false.
+    /// form is `json:/POINTER=VALUE`, `xml:/PATH=VALUE`, `header:NAME=VALUE` or `body=TEXT`.
+    /// Except for a header, `~=PATTERN` can replace `=VALUE`. A match releases the key if every
+    /// condition with a value in `unknown_if` is certainly false.
     #[schemars(extend("default" = []))]
     release_if: List<Condition>,
     /// Conditions, such as `json:/errors`, that leave the outcome unknown although the status is
@@ -52,7 +53,7 @@ pub(in crate::config) const COMBINATION_HINT: &str = "set `outcome` once; to com
 #[derive(Clone, Deserialize, JsonSchema)]
 pub(in crate::config) struct PresetConditions {
     /// Conditions that mean the request was not executed although the preset stores its status.
-    /// With `webhook`, `FIELD!=VALUE` names the success instead.
+    /// With `webhook`, `FIELD!=VALUE` or `FIELD!~=PATTERN` names the success instead.
     #[schemars(with = "List<Condition>")]
     release_if: Option<List<Condition>>,
     /// Conditions that leave the outcome unknown although the preset stores the status.

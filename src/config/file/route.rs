@@ -65,7 +65,8 @@ pub(in crate::config) struct RouteSelector {
     /// Conditions that must all hold for the request. `FIELD` holds if the field is present.
     /// `FIELD=VALUE` holds if it has that value. A field is `json:/POINTER`, `xml:/PATH`,
     /// `form:NAME`, `query:NAME` or `header:NAME`. `!header:NAME` and `!query:NAME` hold if the
-    /// field is absent.
+    /// field is absent. `FIELD~=PATTERN` holds if a regular expression matches the whole value of a
+    /// `json:` or `xml:` field.
     pub(in crate::config) when: List<Condition>,
 }
 

@@ -171,7 +171,7 @@ fn check_other_uses(
     let field = credential.value.source();
     let echo = policy.fingerprint.echo.clone().map(FieldSource::Json);
 
-    let (role, span) = if policy.key.fields().any(|key| key == field) {
+    let (role, span) = if policy.key.fields().any(|key| key.is_same_field(field)) {
         ("a key", &rules.key.sources.span)
     } else if policy.stamp.as_ref() == Some(field) {
         ("the `stamp`", &rules.stamp.span)
@@ -187,16 +187,18 @@ fn check_other_uses(
     sink.error(span, message).hint(hint);
 }
 
+fn reads(placeholder: &Placeholder, credential: &BodyField) -> bool {
+    matches!(placeholder, Placeholder::Field(field) if field.is_same_field(credential.source()))
+}
+
 fn check_fetched_path(plan: &ProbePlan, rules: &Rules, policy: &Policy, sink: &mut Sink) {
     let Some(fetch) = plan.fetch() else {
         return;
     };
 
     for field in policy.scope.body_fields() {
-        let placeholder = Placeholder::Field(field.source().clone());
-
         let mut in_path = fetch.placeholders_before_query();
-        if in_path.any(|other| *other == placeholder) {
+        if in_path.any(|placeholder| reads(placeholder, field)) {
             let message = format!("`{{{field}}}` is a credential, and cannot be in this path");
             let hint = "the path is stored as the replay's `Location`; put it after the `?`";
             sink.error(rules.probe.fetch.span.clone(), message)
@@ -208,17 +210,15 @@ fn check_fetched_path(plan: &ProbePlan, rules: &Rules, policy: &Policy, sink: &m
 /// A credential that a retry may renew can authenticate a probe, but cannot select its operation.
 fn check_renewable_placeholders(plan: &ProbePlan, rules: &Rules, policy: &Policy, sink: &mut Sink) {
     for field in &policy.fingerprint.credentials {
-        let placeholder = Placeholder::Field(field.source().clone());
-
         let mut conditions = rules.probe.conditions.values();
         let comparison = conditions.find(|template| {
             let mut used = template.value.placeholders();
-            used.any(|other| *other == placeholder)
+            used.any(|placeholder| reads(placeholder, field))
         });
         let is_in_path = plan
             .path
             .placeholders_before_query()
-            .any(|other| *other == placeholder);
+            .any(|placeholder| reads(placeholder, field));
         let span = match comparison {
             Some(template) => &template.span,
             None if is_in_path => &rules.probe.path.span,

@@ -20,6 +20,9 @@ use crate::config::{
     value::Located,
 };
 
+/// A text that only a pattern such as `.+` matches.
+const UNFORESEEN_ERROR: &str = "\u{1}?\u{1}";
+
 /// Returns the rules of `route`, with each header that its `when` reads added to the fingerprint.
 pub(super) fn rules_with_when_headers(route: &Route) -> Rules {
     let mut rules = route.rules.clone();
@@ -43,6 +46,7 @@ pub(super) fn check_when(route: &Route, sink: &mut Sink) {
     for (index, condition) in when.iter().enumerate() {
         let field = &condition.value.field;
         let span = &condition.span;
+        check_misplaced_pattern(condition, sink);
 
         // `rules_with_when_headers` makes the fingerprint cover a header.
         let is_header = matches!(field, FieldSource::Header(_));
@@ -77,6 +81,17 @@ pub(super) fn check_when(route: &Route, sink: &mut Sink) {
     }
 }
 
+/// Warns about a condition such as `header:Op~=pay|refund`, which compares the header `Op~`.
+fn check_misplaced_pattern(condition: &Located<Condition>, sink: &mut Sink) {
+    let Condition { field, test } = &condition.value;
+
+    if matches!(test, Test::Equals(_)) && field.name().ends_with('~') {
+        let message = format!("this is no pattern: it compares the field `{field}` with a value");
+        let hint = "`~=` works only on `json:`, `xml:` and `body`; name each value with `=`";
+        sink.warning(condition.span.clone(), message).hint(hint);
+    }
+}
+
 /// Returns whether `condition` holds for every request that has the route's key. A request for
 /// which it is false has no key, so it is not a retry.
 fn tests_for_key(condition: &Condition, rules: &Rules) -> bool {
@@ -92,6 +107,8 @@ pub(super) fn check_outcome(
     sink: &mut Sink,
 ) {
     for condition in conditions.all() {
+        check_misplaced_pattern(condition, sink);
+
         let field = &condition.value.field;
         if condition.value.test == Test::Absent {
             let message = "`!FIELD` is allowed only in `when`";
@@ -112,6 +129,13 @@ pub(super) fn check_outcome(
             let hint = "any error can follow a commit; name a harmless one with `=VALUE`, or move \
                         this to `unknown_if`";
             sink.error(condition.span.clone(), message).hint(hint);
+        } else if let Test::Matches(pattern) = &condition.value.test
+            && pattern.matches(UNFORESEEN_ERROR)
+        {
+            let message = "this pattern also releases the key for errors that it does not name";
+            let hint = "any error can follow a commit, and its retry executes again; name the \
+                        harmless ones, or move this to `unknown_if`";
+            sink.warning(condition.span.clone(), message).hint(hint);
         }
     }
 
@@ -131,7 +155,13 @@ fn negated(conditions: &[Located<Condition>]) -> impl Iterator<Item = &Located<C
 
 fn reject_negated(conditions: &[Located<Condition>], sink: &mut Sink) {
     for condition in negated(conditions) {
-        let message = "`!=` is allowed only in the `release_if` of the `webhook` preset";
+        let operator = if condition.value.pattern().is_some() {
+            "!~="
+        } else {
+            "!="
+        };
+        let message =
+            format!("`{operator}` is allowed only in the `release_if` of the `webhook` preset");
         let hint = "it also holds for a malformed body, which could cause a duplicate; name each \
                     value with `=`";
         sink.error(condition.span.clone(), message).hint(hint);
@@ -144,9 +174,9 @@ fn reject_second_success(release_if: &[Located<Condition>], sink: &mut Sink) {
     for condition in negated(release_if) {
         let field = &condition.value.field;
         if fields.contains(&field) {
-            let message = format!("`release_if` has `!=` twice for `{field}`");
+            let message = format!("`release_if` has `!~=` or `!=` twice for `{field}`");
             let hint = "every response differs from one of two values; keep only the one that the \
-                        sender accepts";
+                        sender accepts, or write one pattern, as in `body!~=ok|done`";
             sink.error(condition.span.clone(), message).hint(hint);
         }
         fields.push(field);

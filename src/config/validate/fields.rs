@@ -60,7 +60,7 @@ fn covers_body_field(fingerprint: &Fingerprint, field: &FieldSource) -> bool {
         // The field has the same format as the entries of `ignore`, so they can be compared.
         (Json(_), BodyFormat::Json) | (Xml(_), BodyFormat::Xml) => !ignored
             .iter()
-            .any(|entry| is_within(field.name(), &entry.value)),
+            .any(|entry| is_ignored_by(field, &entry.value)),
         (Form(name), BodyFormat::Form) => !ignored.iter().any(|entry| entry.value == *name),
 
         // No body is both JSON and XML. A body that has this field is therefore not in the
@@ -71,6 +71,19 @@ fn covers_body_field(fingerprint: &Fingerprint, field: &FieldSource) -> bool {
         // contain the field. With any other format, such as `raw`, `ignore` must be empty.
         _ => ignored.is_empty(),
     }
+}
+
+/// Returns whether `entry` of `fingerprint.ignore` names `field`, or something that contains it.
+pub(super) fn is_ignored_by(field: &FieldSource, entry: &str) -> bool {
+    if let FieldSource::Xml(path) = field {
+        return is_within(&without_first(path.as_str()), &without_first(entry));
+    }
+    is_within(field.name(), entry)
+}
+
+/// Removes each `[1]` from an XML path, because `/a/b[1]` and `/a/b` can be the same element.
+pub(super) fn without_first(path: &str) -> String {
+    path.replace("[1]", "")
 }
 
 /// Returns whether the JSON Pointer or XML path `path` is `ancestor` or lies below it. For example,

@@ -7,7 +7,7 @@ use oncegate_core::idempotency::{
     policy::{Anonymous, BodyFormat, KeyRules, KeySource, Uniqueness},
 };
 
-use super::fields::{is_within, reads_field};
+use super::fields::{is_within, reads_field, without_first};
 use crate::config::{
     file::{ConfigFile, Fingerprint, Rules},
     sink::Sink,
@@ -174,10 +174,8 @@ fn is_in_ignored_array(field: &FieldSource, fingerprint: &Fingerprint) -> bool {
         FieldSource::Json(pointer) => outermost_array(pointer.as_str()),
         // A form has arrays only in PHP's syntax, as in `events[0][id]`.
         FieldSource::Form(name) => name.split_once("[0]").map(|(array, _)| array),
-        FieldSource::Header(_)
-        | FieldSource::Xml(_)
-        | FieldSource::Query(_)
-        | FieldSource::Body => None,
+        FieldSource::Xml(path) => parent_of_list(path.as_str()),
+        FieldSource::Header(_) | FieldSource::Query(_) | FieldSource::Body => None,
     };
     let Some(array) = array else {
         return false;
@@ -185,7 +183,17 @@ fn is_in_ignored_array(field: &FieldSource, fingerprint: &Fingerprint) -> bool {
 
     let ignores_body = fingerprint.body.value == BodyFormat::None;
     let ignored = &fingerprint.ignore.value;
-    ignores_body || ignored.iter().any(|entry| is_within(array, &entry.value))
+    let contains_array = |entry: &str| match field {
+        FieldSource::Xml(_) => is_within(array, &without_first(entry)),
+        _ => is_within(array, entry),
+    };
+    ignores_body || ignored.iter().any(|entry| contains_array(&entry.value))
+}
+
+/// Returns the parent of the first step with a position: `/r/events` for `/r/events/event[1]/id`.
+fn parent_of_list(path: &str) -> Option<&str> {
+    let (list, _) = path.split_once('[')?;
+    list.rsplit_once('/').map(|(parent, _)| parent)
 }
 
 /// Returns the part of a JSON Pointer before its first index: `/events` for `/events/0/id`.

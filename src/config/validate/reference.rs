@@ -142,7 +142,10 @@ fn credential_cause(field: &FieldSource, credentials: &Credentials<'_>) -> Optio
         }
     }
 
-    let is_in_body = credentials.body_fields.contains(field);
+    let is_in_body = credentials
+        .body_fields
+        .iter()
+        .any(|other| other.is_same_field(field));
     let has_field = |name: &String| is_same_name(name, field.name());
     let is_from_body = matches!(field, FieldSource::Header(_))
         && credentials.headers_from_body.iter().any(has_field);
@@ -158,7 +161,7 @@ fn credential_cause(field: &FieldSource, credentials: &Credentials<'_>) -> Optio
     if is_in_scope {
         return Some("`scope` lists it as a credential");
     }
-    if is_credential_name(field.name()) {
+    if has_credential_name(field) {
         return Some(INDICATED_BY_NAME);
     }
 
@@ -176,9 +179,17 @@ fn is_listed_as_credential(header: &HeaderName, credentials: &Credentials<'_>) -
         .any(|credential| is_same_name(credential.as_str(), header.as_str()))
 }
 
+/// Returns whether the name of `field` suggests that it holds a credential.
+pub(crate) fn has_credential_name(field: &FieldSource) -> bool {
+    if let FieldSource::Xml(path) = field {
+        return is_credential_name(&path.without_positions());
+    }
+    is_credential_name(field.name())
+}
+
 /// Returns whether a field with this name probably holds a credential. `name` can have several
 /// segments, as in the JSON Pointer `/card/cvc` or the form field `card[cvc]`.
-pub(crate) fn is_credential_name(name: &str) -> bool {
+fn is_credential_name(name: &str) -> bool {
     let last_segment = name.rsplit(['/', '[']).next().unwrap_or(name);
     let last_letters = lowercase_letters(last_segment);
     if CREDENTIAL_NAMES.contains(&last_letters.as_str()) {

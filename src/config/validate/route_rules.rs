@@ -158,7 +158,8 @@ fn check_ignored_pointer(pointer: &str) -> Result<(), ParseError> {
 
 fn check_ignored_xml_path(path: &str) -> Result<(), ParseError> {
     if XmlPath::parse(path).is_err() {
-        let hint = "use names without prefixes, for example `/Envelope/Header/Timestamp`";
+        let hint = "use names without prefixes, for example `/Envelope/Header/Timestamp`; \
+                    `Item[1]` is the first `Item`";
         return Err(ParseError::new("invalid XML path").hint(hint));
     }
 

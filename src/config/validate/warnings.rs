@@ -3,7 +3,7 @@
 mod rules;
 mod wildcards;
 
-use std::{iter, net::IpAddr};
+use std::{collections::HashSet, iter, net::IpAddr};
 
 use ipnet::IpNet;
 use oncegate_core::{
@@ -15,7 +15,10 @@ use oncegate_core::{
     routes::{AllOff, Overlaps, Reachability, Route},
 };
 
-use super::{fields::is_within, jwt_section::first_claim};
+use super::{
+    fields::{is_ignored_by, without_first},
+    jwt_section::first_claim,
+};
 use crate::{
     config::{
         Settings,
@@ -201,10 +204,23 @@ fn check_unreachable_routes(
 /// ignored field in a retry. If `when` then holds, the retry gets a different route than the
 /// original, and may execute again.
 fn check_when(file: &ConfigFile, settings: &Settings, overlaps: &Overlaps<'_>, sink: &mut Sink) {
+    // The routes of one path can all overlap, so they are compared only for a field that may be
+    // ignored somewhere.
+    let entries = settings
+        .routes
+        .enforcing()
+        .flat_map(|route| &route.policy.fingerprint.ignore);
+    let ignored: HashSet<String> = entries.map(|entry| without_first(entry)).collect();
+    let may_be_ignored = |field: &FieldSource| {
+        let path = without_first(field.name());
+        let mut ancestors = path.match_indices('/').map(|(end, _)| &path[..end]);
+        ignored.contains(&path) || ancestors.any(|ancestor| ignored.contains(ancestor))
+    };
+
     for (route, section) in settings.routes.routes.iter().zip(&file.routes) {
         for condition in &section.selector.when.value {
             let field = &condition.value.field;
-            if !field.reads_body() || sink.has_error_at(&condition.span) {
+            if !field.reads_body() || !may_be_ignored(field) || sink.has_error_at(&condition.span) {
                 continue;
             }
 
@@ -227,7 +243,7 @@ fn check_when(file: &ConfigFile, settings: &Settings, overlaps: &Overlaps<'_>, s
 
 fn ignores_field(route: &Route, field: &FieldSource) -> bool {
     let ignored = &route.policy.fingerprint.ignore;
-    ignored.iter().any(|entry| is_within(field.name(), entry))
+    ignored.iter().any(|entry| is_ignored_by(field, entry))
 }
 
 /// Warns about each setting that gives up a part of the guarantee. An inherited setting has the

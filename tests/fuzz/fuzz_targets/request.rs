@@ -305,9 +305,20 @@ fn table(policy: &Policy) -> RouteTable {
         .map(|text| text.parse().expect("a condition"))
         .into();
 
+    let [by_pattern, by_position] = [
+        (3, "pattern", "json:/method~=(?i).*(pay|refund).*"),
+        (4, "position", "xml:/order/item[3]~=[0-9]+"),
+    ]
+    .map(|(index, name, condition)| {
+        let mut route = route(index, name, "/match");
+        route.matcher.when = vec![condition.parse().expect("a condition")];
+        route
+    });
+
+    let routes = [by_path, by_host, by_condition, by_pattern, by_position];
     RouteTable {
-        routes: [by_path, by_host, by_condition].map(Arc::new).into(),
-        defaults: Arc::new(route(3, RouteName::DEFAULTS, "/{*rest}")),
+        routes: routes.map(Arc::new).into(),
+        defaults: Arc::new(route(5, RouteName::DEFAULTS, "/{*rest}")),
         authority: "api.example".to_owned(),
         expansions: Default::default(),
     }

@@ -13,7 +13,11 @@ mod encoding;
 mod events;
 mod select;
 
-use std::{iter, ops::Range};
+use std::{
+    hash::{Hash, Hasher},
+    iter,
+    ops::Range,
+};
 
 pub(super) use self::encoding::decode;
 pub(super) use self::select::{Selection, select_all};
@@ -23,13 +27,57 @@ use super::{ExtractError, FieldSource, Fields, ParseSourceError};
 const WHITESPACE: [char; 4] = [' ', '\t', '\r', '\n'];
 
 /// The location of an element, such as `/Envelope/Body/Transfer`, or of an attribute, such as
-/// `/order/@id`. Each step is a local name, and matches in any namespace. `XmlPath::default()`
-/// selects nothing.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+/// `/order/@id`. Each step is a local name, and matches in any namespace. It may have a position,
+/// as in `/params/param[3]`. `XmlPath::default()` selects nothing.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct XmlPath {
     text: String,
-    elements: Vec<String>,
+    elements: Vec<Element>,
     attribute: Option<String>,
+}
+
+/// The other fields follow from the text.
+impl Hash for XmlPath {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.text.hash(state);
+    }
+}
+
+/// The position of the first element of a name.
+const FIRST: usize = 1;
+
+/// One step of an [`XmlPath`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Element {
+    name: String,
+    /// The element's position among its siblings of that name. Without one, it must have none.
+    position: Option<usize>,
+}
+
+impl Element {
+    fn parse(step: &str) -> Option<Self> {
+        let (name, position) = match step.split_once('[') {
+            Some((name, rest)) => (name, Some(parse_position(rest.strip_suffix(']')?)?)),
+            None => (step, None),
+        };
+
+        is_local_name(name).then(|| Self {
+            name: name.to_owned(),
+            position,
+        })
+    }
+
+    fn position(&self) -> usize {
+        self.position.unwrap_or(FIRST)
+    }
+}
+
+/// Accepts only one spelling of each position, because paths are compared and hashed as text.
+fn parse_position(digits: &str) -> Option<usize> {
+    digits
+        .parse()
+        .ok()
+        .filter(|_| !digits.starts_with(['0', '+']))
 }
 
 /// What an [`XmlPath`] selects in a document.
@@ -47,7 +95,7 @@ impl XmlPath {
     /// Parses `text`.
     ///
     /// # Errors
-    /// Fails unless `text` is an absolute path of names without prefixes.
+    /// Fails unless `text` is an absolute path of names without prefixes. Positions start at 1.
     pub fn parse(text: &str) -> Result<Self, ParseSourceError> {
         let (element_path, attribute) = match text.split_once("/@") {
             Some((element_path, name)) => (element_path, Some(name.to_owned())),
@@ -56,11 +104,11 @@ impl XmlPath {
         let steps = element_path
             .strip_prefix('/')
             .ok_or(ParseSourceError::XmlPath)?;
-        let elements: Vec<String> = steps.split('/').map(str::to_owned).collect();
+        let elements: Option<Vec<_>> = steps.split('/').map(Element::parse).collect();
+        let elements = elements.ok_or(ParseSourceError::XmlPath)?;
 
-        let has_valid_names = elements.iter().all(|name| is_local_name(name))
-            && attribute.as_deref().is_none_or(is_local_name);
-        if !has_valid_names {
+        // A document has only one root.
+        if elements[0].position() != FIRST || !attribute.as_deref().is_none_or(is_local_name) {
             return Err(ParseSourceError::XmlPath);
         }
 
@@ -74,6 +122,25 @@ impl XmlPath {
     /// Returns the path as configured.
     pub fn as_str(&self) -> &str {
         &self.text
+    }
+
+    /// Returns the path without its positions, such as `/params/param` for `/params/param[3]`.
+    pub fn without_positions(&self) -> String {
+        let is_outside_brackets = |part: &&str| part.starts_with('/');
+        self.text
+            .split(['[', ']'])
+            .filter(is_outside_brackets)
+            .collect()
+    }
+
+    /// Returns whether the paths differ at most in a `[1]`.
+    pub(super) fn is_same_node(&self, other: &Self) -> bool {
+        self.steps().eq(other.steps()) && self.attribute == other.attribute
+    }
+
+    fn steps(&self) -> impl Iterator<Item = (&str, usize)> {
+        let elements = self.elements.iter();
+        elements.map(|element| (element.name.as_str(), element.position()))
     }
 }
 
@@ -191,7 +258,7 @@ mod tests {
 
     #[test]
     fn path_has_only_local_names() {
-        for text in ["/a", "/a/b-c.d/_é1", "/a/@b"] {
+        for text in ["/a", "/a/b-c.d/_é1", "/a/@b", "/a[1]/b[20]/@c"] {
             assert_eq!(XmlPath::parse(text).unwrap().as_str(), text);
         }
 
@@ -203,7 +270,18 @@ mod tests {
             "//a",
             "/s:a",
             "/a/*",
-            "/a[1]",
+            "/a[2]",
+            "/a/b[0]",
+            "/a/b[01]",
+            "/a/b[+1]",
+            "/a/b[-1]",
+            "/a/b[]",
+            "/a/b[1",
+            "/a/b[1][1]",
+            "/a/b[last()]",
+            "/a/b[99999999999999999999]",
+            "/a/[1]",
+            "/a/@b[1]",
             "/a/0",
             "/@a",
             "/a/@",
@@ -245,6 +323,70 @@ mod tests {
             ("/r/a/@k", "<r><a k='1'/><a/></r>", Err(Ambiguous)),
         ] {
             assert_eq!(read(path, body), expected, "{body}");
+        }
+    }
+
+    #[test]
+    fn position_counts_the_siblings_of_one_name() {
+        let list = "<r><a k='x'>1</a><b><a>0</a></b><a k='y'>2</a><a><c>3</c><d/><d/></a></r>";
+
+        for (path, body, expected) in [
+            ("/r/a[1]", list, found("1")),
+            ("/r[1]/a[2]", list, found("2")),
+            ("/r/a[2]/@k", list, found("y")),
+            ("/r/a[3]/c", list, found("3")),
+            ("/r/a[3]/d[2]", list, found("")),
+            ("/r/a[3]", list, Err(NotText)),
+            ("/r/a[3]/d", list, Err(Ambiguous)),
+            ("/r/a/c[1]", list, Err(Ambiguous)),
+            ("/r/a[4]", list, Ok(None)),
+            ("/r/a[2]", "<r><p:a/><p:a>2</p:a></r>", found("2")),
+            (
+                "/r/a[2]",
+                "<r><p:a xmlns:p='u'/><a xmlns='u'>2</a></r>",
+                found("2"),
+            ),
+            // An application may count only the elements of its own namespace.
+            ("/r/a[2]", "<r><p:a/><a>1</a><a>2</a></r>", Err(Ambiguous)),
+            (
+                "/r/a[1]",
+                "<r><a xmlns='u'>0</a><a>1</a></r>",
+                Err(Ambiguous),
+            ),
+        ] {
+            assert_eq!(read(path, body), expected, "{path} in {body}");
+        }
+    }
+
+    #[test]
+    fn paths_with_and_without_positions_do_not_affect_each_other() {
+        let fields = [
+            "/r/a",
+            "/r/a[1]",
+            "/r/a[3]",
+            "/r/a/b",
+            "/r/a[1]/b",
+            "/r/a[2]/b[2]",
+        ]
+        .map(|path| FieldSource::Xml(XmlPath::parse(path).unwrap()));
+
+        for body in [
+            "<r><a>1</a></r>",
+            "<r><a><b>1</b></a><a><b>2</b><b>3</b></a><a>4</a></r>",
+            "<r><a>1</a><p:a>2</p:a></r>",
+        ] {
+            let message = Message {
+                headers: &HeaderMap::new(),
+                query: "",
+                body: body.as_bytes(),
+            };
+
+            let together = Fields::read(&message, &fields);
+
+            for field in &fields {
+                let alone = Fields::read(&message, [field]);
+                assert_eq!(together.get(field), alone.get(field), "{field} in {body}");
+            }
         }
     }
 
@@ -412,6 +554,10 @@ mod tests {
         );
 
         assert_eq!(remove(&["/r/e"], b"<r><e/><e/></r>"), Err(Ambiguous));
+        assert_eq!(
+            remove(&["/r/e[1]", "/r/e[3]"], b"<r><e>1</e><e>2</e><e>3</e></r>"),
+            found("<r><e>2</e></r>")
+        );
         assert_eq!(remove(&[], b"<r>"), Err(Malformed));
     }
 

@@ -1,8 +1,11 @@
 //! Conditions on a request or response, as in `when`, `outcome.release_if` and
 //! `outcome.unknown_if`.
 
+mod pattern;
+
 use std::{fmt, str::FromStr};
 
+pub use self::pattern::Pattern;
 use crate::idempotency::message::{
     ExtractError, FieldSource, Message, ParseSourceError,
     fields::{Fields, Reading},
@@ -30,15 +33,35 @@ pub enum Test {
     Equals(String),
     /// `FIELD!=VALUE`, where the value is how a webhook handler acknowledges an event.
     Differs(String),
+    /// `FIELD~=PATTERN`, where the field is `json:`, `xml:` or `body`.
+    Matches(Pattern),
+    /// `FIELD!~=PATTERN`, which is to `~=` what `!=` is to `=`.
+    Mismatches(Pattern),
 }
 
 impl Condition {
-    /// Returns whether this is a `FIELD!=VALUE`.
+    /// Returns whether this is a `FIELD!=VALUE` or a `FIELD!~=PATTERN`.
     pub fn is_negated(&self) -> bool {
-        matches!(self.test, Test::Differs(_))
+        match self.test {
+            Test::Differs(_) | Test::Mismatches(_) => true,
+            Test::Present | Test::Absent | Test::Equals(_) | Test::Matches(_) => false,
+        }
+    }
+
+    /// Returns the pattern of a `FIELD~=PATTERN` or a `FIELD!~=PATTERN`.
+    pub fn pattern(&self) -> Option<&Pattern> {
+        match &self.test {
+            Test::Matches(pattern) | Test::Mismatches(pattern) => Some(pattern),
+            Test::Present | Test::Absent | Test::Equals(_) | Test::Differs(_) => None,
+        }
     }
 
     pub(crate) fn holds(&self, message: &Message<'_>) -> Result<bool, ExtractError> {
+        // A pattern can describe a body that is blank or is not UTF-8, which no value can.
+        if let (FieldSource::Body, Some(pattern)) = (&self.field, self.pattern()) {
+            return Ok(pattern.matches(message.trimmed_body()?) != self.is_negated());
+        }
+
         let fields = Fields::read(message, [&self.field]);
         self.holds_for(fields.get(&self.field))
     }
@@ -50,11 +73,27 @@ impl Condition {
             Test::Absent => Ok(!reading.is_present?),
             Test::Equals(value) => Ok(found?.as_ref() == Some(value)),
             Test::Differs(value) => Ok(found?.as_ref() != Some(value)),
+            Test::Matches(pattern) => Ok(found?.as_ref().is_some_and(|text| pattern.matches(text))),
+            Test::Mismatches(pattern) => {
+                Ok(found?.as_ref().is_none_or(|text| !pattern.matches(text)))
+            }
+        }
+    }
+
+    /// Returns the error of [`holds_for`](Self::holds_for), without the cost of the test.
+    pub(crate) fn error_for(&self, reading: &Reading) -> Option<ExtractError> {
+        match self.test {
+            Test::Present | Test::Absent => reading.is_present.err(),
+            Test::Equals(_) | Test::Differs(_) | Test::Matches(_) | Test::Mismatches(_) => {
+                reading.scalar.as_ref().err().copied()
+            }
         }
     }
 
     /// Returns whether the two conditions require different values of one field, or both its
-    /// presence and its absence.
+    /// presence and its absence. Any two patterns are assumed to have a value in common.
+    ///
+    /// The stored ID settings depend on the result, so it must never change.
     pub fn contradicts(&self, other: &Self) -> bool {
         if self.field != other.field {
             return false;
@@ -62,13 +101,16 @@ impl Condition {
 
         match (&self.test, &other.test) {
             (Test::Equals(value), Test::Equals(other_value)) => value != other_value,
+            (Test::Equals(value), Test::Matches(pattern))
+            | (Test::Matches(pattern), Test::Equals(value)) => !pattern.matches(value),
             (Test::Absent, Test::Present | Test::Equals(_))
             | (Test::Present | Test::Equals(_), Test::Absent) => true,
             _ => false,
         }
     }
 
-    /// Returns whether `other` holds whenever this condition does.
+    /// Returns whether `other` holds whenever this condition does. The result is `false` for two
+    /// different patterns.
     pub(crate) fn implies(&self, other: &Self) -> bool {
         if self.field != other.field {
             return false;
@@ -77,6 +119,8 @@ impl Condition {
         match (&self.test, &other.test) {
             // A JSON `false` counts as absent.
             (Test::Equals(value), Test::Present) => value != "false",
+            (Test::Matches(pattern), Test::Present) => !pattern.matches("false"),
+            (Test::Equals(value), Test::Matches(pattern)) => pattern.matches(value),
             (test, other_test) => test == other_test,
         }
     }
@@ -90,6 +134,8 @@ impl fmt::Display for Condition {
             Test::Absent => write!(formatter, "!{field}"),
             Test::Equals(value) => write!(formatter, "{field}={value}"),
             Test::Differs(value) => write!(formatter, "{field}!={value}"),
+            Test::Matches(pattern) => write!(formatter, "{field}~={pattern}"),
+            Test::Mismatches(pattern) => write!(formatter, "{field}!~={pattern}"),
         }
     }
 }
@@ -107,19 +153,15 @@ impl FromStr for Condition {
             Some(_) if text.starts_with('!') => {
                 return Err("`!FIELD` takes no value; it holds if the field is absent".to_owned());
             }
-            Some((field, value)) => match field.strip_suffix('!') {
-                Some(field) => (field, Test::Differs(value.to_owned())),
-                None => (field, Test::Equals(value.to_owned())),
-            },
+            Some((before, value)) => parse_comparison(before, value)?,
         };
 
-        let has_invalid_value = match &test {
-            Test::Present | Test::Absent => false,
-            Test::Equals(value) | Test::Differs(value) => value.is_empty() || is_padded(value),
-        };
+        let has_invalid_value = text
+            .split_once('=')
+            .is_some_and(|(_, value)| value.is_empty() || is_padded(value));
         if is_padded(field) || has_invalid_value {
-            let message = "expected `FIELD`, `!FIELD`, `FIELD=VALUE` or `FIELD!=VALUE`, with a \
-                           value that is not empty or padded";
+            let message = "expected `FIELD`, `!FIELD`, or a field with `=`, `!=`, `~=` or `!~=` \
+                           and a value that is not empty or padded";
             return Err(message.to_owned());
         }
 
@@ -130,6 +172,27 @@ impl FromStr for Condition {
         }
         Ok(Self { field, test })
     }
+}
+
+/// Returns the field and the test of a condition, given the texts around its first `=`.
+fn parse_comparison<'t>(before: &'t str, value: &str) -> Result<(&'t str, Test), String> {
+    // The name of a header, query parameter or form field can end in `~`, and no other field can.
+    let may_end_in_tilde = ["header:", "query:", "form:"]
+        .iter()
+        .any(|kind| before.starts_with(kind));
+
+    let Some(before) = before.strip_suffix('~').filter(|_| !may_end_in_tilde) else {
+        return Ok(match before.strip_suffix('!') {
+            Some(field) => (field, Test::Differs(value.to_owned())),
+            None => (before, Test::Equals(value.to_owned())),
+        });
+    };
+
+    let pattern = Pattern::new(value).map_err(|error| error.to_string())?;
+    Ok(match before.strip_suffix('!') {
+        Some(field) => (field, Test::Mismatches(pattern)),
+        None => (before, Test::Matches(pattern)),
+    })
 }
 
 /// Parses the field of a condition. `FieldSource::from_str` does not accept `body`, because only a
@@ -187,6 +250,47 @@ mod tests {
         ] {
             let actual = holds(condition, content);
             assert_eq!(actual, expected, "{condition} in {content}");
+        }
+    }
+
+    #[test]
+    fn pattern_tests_the_decoded_value() {
+        for (condition, content, expected) in [
+            ("json:/a~=x|y", r#"{"a": "\u0079"}"#, Ok(true)),
+            ("json:/a~=x|y", r#"{"a": "xy"}"#, Ok(false)),
+            ("json:/a~=4..", r#"{"a": 429}"#, Ok(true)),
+            ("json:/a~=.*", r#"{"a": ""}"#, Ok(true)),
+            ("json:/a~=.*", r#"{"a": ["x"]}"#, Ok(false)),
+            ("json:/a~=.*", "{}", Ok(false)),
+            ("json:/a!~=.*", "{}", Ok(true)),
+            ("json:/a!~=x", r#"{"a": "x"}"#, Ok(false)),
+            ("json:/a~=x", r#"{"a": "x", "a": "x"}"#, Err(Ambiguous)),
+            ("json:/a!~=x", r#"{"a": "x", "a": "x"}"#, Err(Ambiguous)),
+            ("xml:/r/a[2]~=x.", "<r><a/><a> x&amp; </a></r>", Ok(true)),
+            ("body~=OK.*", "\u{FEFF} OK7\nmore\n", Ok(true)),
+            ("body!~=OK.*", "", Ok(true)),
+            ("body!~=(OK)?", " \n", Ok(false)),
+        ] {
+            let actual = holds(condition, content);
+            assert_eq!(actual, expected, "{condition} in {content}");
+        }
+    }
+
+    #[test]
+    fn tilde_is_an_operator_only_where_it_had_no_meaning() {
+        for (text, field, value) in [
+            ("header:a~=x", "header:a~", "x"),
+            ("query:a!~=(", "query:a!~", "("),
+            ("form:a~=x", "form:a~", "x"),
+            ("json:/a~0=x", "json:/a~0", "x"),
+            ("json:/a=b~=c", "json:/a", "b~=c"),
+            ("json:/a=~b", "json:/a", "~b"),
+        ] {
+            let expected = Condition {
+                field: field.parse().unwrap(),
+                test: Test::Equals(value.to_owned()),
+            };
+            assert_eq!(text.parse(), Ok(expected));
         }
     }
 
@@ -303,6 +407,14 @@ mod tests {
             ("json:/a", "json:/a", false, true),
             ("json:/a=x", "json:/b=y", false, false),
             ("json:/a=x", "json:/b", false, false),
+            ("json:/a=x", "json:/a~=x|y", false, true),
+            ("json:/a=z", "json:/a~=x|y", true, false),
+            ("json:/a~=x|y", "json:/a=z", true, false),
+            ("json:/a~=x|y", "json:/a=x", false, false),
+            ("json:/a~=x|y", "json:/a~=x|y", false, true),
+            ("json:/a~=x|y", "json:/a~=z", false, false),
+            ("json:/a~=x|y", "json:/a", false, true),
+            ("json:/a~=f.*", "json:/a", false, false),
             ("!query:a", "query:a", true, false),
             ("query:a=x", "!query:a", true, false),
             ("!query:a", "!query:a", false, true),
@@ -330,6 +442,9 @@ mod tests {
             "body=a=b",
             "body=a!=b",
             "body!=a=b",
+            "body~=a=b",
+            "body!~=a~=b",
+            "xml:/a/b[2]/@c~=(?i)d",
         ] {
             assert_eq!(text.parse::<Condition>().unwrap().to_string(), text);
         }
@@ -354,6 +469,12 @@ mod tests {
             "!xml:/a",
             "!form:a",
             "!body",
+            "body~=",
+            "body~= a",
+            "body ~=a",
+            "body~!=a",
+            "body~=(",
+            "!body~=a",
         ] {
             assert!(text.parse::<Condition>().is_err(), "{text}");
         }

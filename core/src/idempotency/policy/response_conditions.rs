@@ -25,6 +25,8 @@
 //! `release_if` the one error that is known to have no effect. `FIELD!=VALUE` names no error, so it
 //! makes no such exception.
 //!
+//! A pattern counts as a value: `~=` follows the rules of `=`, and `!~=` those of `!=`.
+//!
 //! The API can report the same failures in a response to a probe. Such a response is therefore
 //! proof only if every condition is false.
 
@@ -94,12 +96,16 @@ impl Truth {
             .strip_prefix("<?xml")
             .and_then(|rest| rest.split_once("?>"))
             .filter(|_| matches!(condition.field, FieldSource::Xml(_)));
+        let body = match (&condition.field, condition.pattern()) {
+            (FieldSource::Body, Some(_)) => message.body,
+            _ => after_declaration
+                .map_or(&*text, |(_, rest)| rest)
+                .as_bytes(),
+        };
         let unlabelled = Message {
             headers: &HeaderMap::new(),
             query: "",
-            body: after_declaration
-                .map_or(&*text, |(_, rest)| rest)
-                .as_bytes(),
+            body,
         };
 
         match condition.holds(&unlabelled) {
@@ -159,9 +165,10 @@ impl ResponseFields<'_> {
             query: "",
             body: content,
         };
-        match &condition.test {
-            Test::Present | Test::Absent | Test::Equals(_) => Truth::of(condition, &message),
-            Test::Differs(_) => Truth::of_negated(condition, &message),
+        if condition.is_negated() {
+            Truth::of_negated(condition, &message)
+        } else {
+            Truth::of(condition, &message)
         }
     }
 

@@ -94,6 +94,9 @@ fn route_of_a_large_table_is_compared_only_with_itself_and_the_defaults() {
     for shape in [
         "/api/N/{id}",
         "/{tenant}/N",
+        "/v1/{id}:verbN",
+        "/v1/N-{id}",
+        "/v1/id-{id}.N",
         "/pay N.example",
         "/pay *.N.example",
         "/rpc json:/op=N",
@@ -113,17 +116,55 @@ fn route_of_a_large_table_is_compared_only_with_itself_and_the_defaults() {
     }
 }
 
+#[test]
+fn literal_segments_are_not_compared_with_every_suffix() {
+    let shapes = |number| [format!("/{{id}}:verb{number}"), format!("/noun{number}")];
+    let table = table(&(0..500).flat_map(shapes).collect::<Vec<_>>());
+
+    let index = Index::new(table.all());
+
+    for route in &table.routes {
+        let expected = [&*route.name.0, "_defaults"];
+        assert_eq!(names(&index.may_overlap(&route.matcher)), expected);
+    }
+}
+
+#[test]
+fn routes_that_all_overlap_are_not_searched_for_one_that_hides_another() {
+    for shape in ["/rpc json:/op~=(?i)N", "/rpc json:/N", "/rpc json:/N=1"] {
+        let routes = (0..100).map(|number| shape.replace('N', &number.to_string()));
+        let table = table(&routes.collect::<Vec<_>>());
+
+        let index = Index::new(table.all());
+
+        for route in &table.routes {
+            let found = index.may_cover([&route.matcher; 2]);
+            assert_eq!(names(&found), [&*route.name.0, "_defaults"]);
+        }
+    }
+}
+
 fn any_routes() -> impl Strategy<Value = Vec<String>> {
     let parts: [&[&str]; 8] = [
         &[
-            "/a", "/a", "/a", "/A", "/{x}", "/a{x}", "/a/b", "/{x}/b", "/a/{*x}", "/{*x}",
+            "/a", "/a", "/a", "/A", "/{x}", "/a{x}", "/a/b", "/{x}/b", "/a/{*x}", "/{*x}", "/{x}b",
+            "/{x}ab", "/A{x}b", "/ab{x}", "/aab",
         ],
         &["", "", "", "a.example", "*.example", "*.a.example"],
         &["", "", "", "PUT", "+PUT"],
         &["", "", "", "any-case"],
         &["", "shadow"],
         &["", "", "", "query:q", "query:q=1", "query:q=2", "!query:q"],
-        &["", "", "", "json:/op", "json:/op=1", "json:/op=2"],
+        &[
+            "",
+            "",
+            "",
+            "json:/op",
+            "json:/op=1",
+            "json:/op=2",
+            "json:/op~=1|2",
+            "json:/op~=[23]",
+        ],
         &[
             "",
             "",
@@ -135,7 +176,7 @@ fn any_routes() -> impl Strategy<Value = Vec<String>> {
     vec(text, 1..7)
 }
 
-const BODIES: &[&str] = &["{}", r#"{"op": "1"}"#, r#"{"op": "2"}"#];
+const BODIES: &[&str] = &["{}", r#"{"op": "1"}"#, r#"{"op": "2"}"#, r#"{"op": 3}"#];
 
 #[derive(Clone, Debug)]
 struct Request {
@@ -150,7 +191,9 @@ fn any_requests() -> impl Strategy<Value = Vec<Request>> {
     let parts = (
         select(vec![Method::POST, Method::POST, Method::PUT]),
         select(vec!["a.example", "b.example", "b.a.example", "other"]),
-        select(vec!["/a", "/a", "/A", "/ab", "/b", "/a/b", "/b/b"]),
+        select(vec![
+            "/a", "/a", "/A", "/ab", "/aab", "/abb", "/b", "/a/b", "/b/b",
+        ]),
         select(vec!["", "?q=1", "?q=2"]),
         any::<bool>(),
         select(BODIES),
@@ -277,6 +320,20 @@ proptest! {
                         && loss.methods.contains(&&request.method)
                 });
                 prop_assert!(is_reported, "{request:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn index_finds_every_route_that_covers_another(routes in any_routes()) {
+        let table = table(&routes);
+        let index = Index::new(table.all());
+
+        for route in table.all() {
+            let both = [&route.matcher; 2];
+            let found = indices(&index.may_cover(both));
+            for covering in table.all().filter(|other| other.matcher.covers(both)) {
+                prop_assert!(found.contains(&covering.index));
             }
         }
     }

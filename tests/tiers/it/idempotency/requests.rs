@@ -10,6 +10,7 @@ mod key_sources;
 mod key_validation;
 mod keyless_route;
 mod other_headers;
+mod patterns;
 mod record_identity;
 mod route_fields;
 mod trailing_slash;

@@ -3,26 +3,25 @@
 //! 1. [`Search::add_path`] merges the paths into a tree of [`Step`]s. For example, `/a/b` and
 //!    `/a/c/@id` share the step `a`. Its children are `b` and `c`, and `c` wants the attribute
 //!    `id`. The work for each element therefore hardly depends on the number of paths.
-//! 2. [`Search::visit`] follows that tree while the document is parsed. Each step keeps the first
-//!    element that matches it. Any other element is skipped, with all of its content.
+//! 2. [`Search::visit`] follows that tree while the document is parsed. Each step keeps the
+//!    element at its position, which is the first unless a path gives another. Any other element is
+//!    skipped, with all of its content.
 //! 3. [`Search::selection`] reads the result of each path from the tree.
 //!
 //! A document with a `DOCTYPE` may have an external DTD, which is not loaded. A parser that does
 //! load it can see other attributes, because a DTD can supply a default for a missing attribute,
 //! and can collapse the spaces in a value (XML 1.0 §3.3.2 and §3.3.3).
 
-use std::{
-    collections::{BTreeMap, btree_map::Entry},
-    ops::Range,
-};
+use std::{collections::BTreeMap, ops::Range};
 
 use quick_xml::{
     XmlVersion,
     escape::unescape,
     events::{BytesStart, Event, attributes::Attribute},
+    name::PrefixDeclaration,
 };
 
-use super::{Node, WHITESPACE, XmlPath, events::for_each_event};
+use super::{Element, FIRST, Node, WHITESPACE, XmlPath, events::for_each_event};
 use crate::idempotency::message::{
     ExtractError::{self, Ambiguous, DependsOnDtd, Malformed, NotText, TooLarge},
     MAX_VALUE_BYTES,
@@ -55,7 +54,7 @@ struct FoundAttribute {
 #[derive(Default)]
 struct Step<'p> {
     parent: StepId,
-    /// The next steps, by local name.
+    /// The step for the first child of each local name.
     children: BTreeMap<&'p str, StepId>,
     /// The attributes that some path selects, by local name. Each starts as an empty entry, which
     /// is filled in when the element is found.
@@ -64,6 +63,59 @@ struct Step<'p> {
     element: Option<Node>,
     /// Whether the parent has several elements with this name.
     is_repeated: bool,
+    /// `Some` in the step for the first element of a name, if a path gives that name a position.
+    siblings: Option<Box<Siblings>>,
+}
+
+/// The children of one element that have the same local name.
+#[derive(Default)]
+struct Siblings {
+    by_position: BTreeMap<usize, StepId>,
+    count: usize,
+    /// The namespace of the first.
+    namespace: Option<Namespace>,
+    /// Whether they may be in several namespaces. An application may then count only some of them.
+    is_mixed: bool,
+}
+
+impl Siblings {
+    /// Counts the element that starts with `tag`, and returns the step for its position.
+    fn add(&mut self, tag: &BytesStart<'_>) -> Option<StepId> {
+        let namespace = Namespace::of(tag);
+        match &self.namespace {
+            Some(first) => self.is_mixed |= *first != namespace,
+            None => self.namespace = Some(namespace),
+        }
+
+        self.count += 1;
+        self.by_position.get(&self.count).copied()
+    }
+}
+
+/// What a start tag says about its namespace. Siblings for which it is equal have the same one.
+#[derive(PartialEq, Eq)]
+enum Namespace {
+    /// The tag declares this URI.
+    Declared(String),
+    /// The namespace is the one that this prefix, which may be empty, has in the parent.
+    Inherited(String),
+}
+
+impl Namespace {
+    fn of(tag: &BytesStart<'_>) -> Self {
+        let prefix = tag.name().prefix().map_or("", |prefix| prefix.into_inner());
+
+        let declares_prefix = |attribute: &Attribute<'_>| match attribute.key.as_namespace_binding()
+        {
+            Some(PrefixDeclaration::Default) => prefix.is_empty(),
+            Some(PrefixDeclaration::Named(declared)) => declared == prefix,
+            None => false,
+        };
+        match tag.attributes().flatten().find(declares_prefix) {
+            Some(declaration) => Self::Declared(declaration.value.into_owned()),
+            None => Self::Inherited(prefix.to_owned()),
+        }
+    }
 }
 
 struct Search<'d, 'p> {
@@ -114,8 +166,8 @@ impl<'d, 'p> Search<'d, 'p> {
 
     fn add_path(&mut self, path: &'p XmlPath) {
         let mut step = DOCUMENT;
-        for name in &path.elements {
-            step = self.find_or_add_child(step, name);
+        for element in &path.elements {
+            step = self.find_or_add_child(step, element);
         }
 
         if let Some(name) = &path.attribute {
@@ -123,18 +175,34 @@ impl<'d, 'p> Search<'d, 'p> {
         }
     }
 
-    fn find_or_add_child(&mut self, parent: StepId, name: &'p str) -> StepId {
+    fn find_or_add_child(&mut self, parent: StepId, element: &'p Element) -> StepId {
         let new_id = self.steps.len();
-        match self.steps[parent].children.entry(name) {
-            Entry::Occupied(child) => return *child.get(),
-            Entry::Vacant(child) => child.insert(new_id),
+        let children = &mut self.steps[parent].children;
+        let first = *children.entry(&element.name).or_insert(new_id);
+        self.add_if_new(first, parent);
+
+        let Some(position) = element.position else {
+            return first;
         };
 
-        self.steps.push(Step {
-            parent,
-            ..Step::default()
-        });
-        new_id
+        let new_id = if position == FIRST {
+            first
+        } else {
+            self.steps.len()
+        };
+        let siblings = self.steps[first].siblings.get_or_insert_default();
+        let step = *siblings.by_position.entry(position).or_insert(new_id);
+        self.add_if_new(step, parent);
+        step
+    }
+
+    fn add_if_new(&mut self, step: StepId, parent: StepId) {
+        if step == self.steps.len() {
+            self.steps.push(Step {
+                parent,
+                ..Step::default()
+            });
+        }
     }
 
     fn visit(&mut self, event: &Event<'_>, range: Range<usize>) -> Result<(), ExtractError> {
@@ -175,26 +243,37 @@ impl<'d, 'p> Search<'d, 'p> {
         self.invalidate_text(NotText);
 
         let name = tag.local_name().into_inner();
-        let Some(&child) = self.steps[self.current].children.get(name) else {
+        let first = self.steps[self.current].children.get(name).copied();
+        let child = first.and_then(|first| self.count_sibling(first, tag));
+        let Some(child) = child else {
             self.skipped_depth = 1;
             return Ok(());
         };
 
-        let step = &mut self.steps[child];
-        if step.element.is_some() {
-            step.is_repeated = true;
-            self.skipped_depth = 1;
-            return Ok(());
-        }
-
         // The text is appended as it is parsed, and `leave` extends the ranges.
-        step.element = Some(Node {
+        self.steps[child].element = Some(Node {
             value_range: range.end..range.end,
             range,
             value: Ok(String::new()),
         });
         self.current = child;
         self.read_attributes(tag)
+    }
+
+    /// Counts an element with the name of the step `first`, and returns the step that keeps it.
+    fn count_sibling(&mut self, first: StepId, tag: &BytesStart<'_>) -> Option<StepId> {
+        let step = &mut self.steps[first];
+        step.is_repeated = step.element.is_some();
+
+        let at_position = step
+            .siblings
+            .as_mut()
+            .and_then(|siblings| siblings.add(tag));
+        if step.is_repeated {
+            at_position
+        } else {
+            Some(first)
+        }
     }
 
     fn read_attributes(&mut self, tag: &BytesStart<'_>) -> Result<(), ExtractError> {
@@ -284,23 +363,30 @@ impl<'d, 'p> Search<'d, 'p> {
     ///
     /// If an element that would contain the node is repeated, the path fails, because only its
     /// first occurrence was searched. If the node itself is repeated, it is certainly present, and
-    /// only its value is `Ambiguous`.
+    /// only its value is `Ambiguous`. An element with a position never counts as repeated.
     fn selection(&self, path: &XmlPath) -> Result<Selection, ExtractError> {
         let mut step = &self.steps[DOCUMENT];
-        for name in &path.elements {
-            // `step` is the parent of `name`. `add_path` has added every name that is looked up.
-            if step.is_repeated {
+        let mut is_repeated = false;
+        for element in &path.elements {
+            // `step` is the parent of `element`. `add_path` has added every step that is looked up.
+            if is_repeated {
                 return Err(Ambiguous);
             }
-            let child = step.children[name.as_str()];
-            step = &self.steps[child];
+            let first = &self.steps[step.children[element.name.as_str()]];
+
+            step = match element.position.zip(first.siblings.as_ref()) {
+                Some((_, siblings)) if siblings.is_mixed => return Err(Ambiguous),
+                Some((position, siblings)) => &self.steps[siblings.by_position[&position]],
+                None => first,
+            };
+            is_repeated = element.position.is_none() && first.is_repeated;
         }
         let Some(element) = &step.element else {
             return Ok(Selection::default());
         };
 
         match &path.attribute {
-            Some(_) if step.is_repeated => Err(Ambiguous),
+            Some(_) if is_repeated => Err(Ambiguous),
             Some(name) => {
                 let found = &step.attributes[name.as_str()];
                 Ok(Selection {
@@ -310,7 +396,7 @@ impl<'d, 'p> Search<'d, 'p> {
             }
             None => {
                 let mut node = trimmed(element);
-                if step.is_repeated {
+                if is_repeated {
                     node.value = Err(Ambiguous);
                 }
                 Ok(Selection {
