@@ -228,7 +228,7 @@ fn add_fingerprint(rules: &mut Values, fingerprint: &FingerprintRules) {
 const OVERLAPPING_ROUTES: &str = "overlapping routes";
 
 /// Returns the settings that determine which requests `route` receives.
-fn matcher_of(route: &Route, overlaps: &Overlaps<'_>) -> Values {
+fn matcher_of(route: &Route, analysis: &Analysis<'_>) -> Values {
     let Matcher {
         path,
         host,
@@ -244,7 +244,7 @@ fn matcher_of(route: &Route, overlaps: &Overlaps<'_>) -> Values {
     set(
         &mut values,
         OVERLAPPING_ROUTES,
-        overlapping_routes(route, overlaps),
+        analysis.overlapping_routes(route),
     );
 
     // An empty `when` is omitted, so that the matcher equals one that was stored without `when`.
@@ -254,18 +254,43 @@ fn matcher_of(route: &Route, overlaps: &Overlaps<'_>) -> Values {
     values
 }
 
-/// Describes the routes that are tried before `route`, match some of its requests, and have other
-/// rules. Adding such a route changes the IDs of the requests that it takes from `route`.
-///
-/// A [keyless route](super::keyless) is left out, because it takes no request that has an ID.
-fn overlapping_routes(route: &Route, overlaps: &Overlaps<'_>) -> BTreeSet<String> {
-    let rules = rules_of(route);
-    overlaps
-        .ahead_of(route)
-        .into_iter()
-        .filter(|other| !other.is_keyless() && rules_of(other) != rules)
-        .map(describe_requests)
-        .collect()
+/// What is computed once for a table, because each of its routes can overlap all others.
+struct Analysis<'t> {
+    overlaps: Overlaps<'t>,
+    /// For each route's index, the index of the first route with the same rules.
+    first_with_rules: BTreeMap<usize, usize>,
+}
+
+impl<'t> Analysis<'t> {
+    fn new(table: &'t RouteTable) -> Self {
+        let mut by_rules = BTreeMap::new();
+        let mut first_with_rules = BTreeMap::new();
+        for route in table.all() {
+            let first = by_rules.entry(rules_of(route)).or_insert(route.index);
+            first_with_rules.insert(route.index, *first);
+        }
+
+        Self {
+            overlaps: Overlaps::new(table.all()),
+            first_with_rules,
+        }
+    }
+
+    /// Describes the routes that are tried before `route`, match some of its requests, and have
+    /// other rules. Adding such a route changes the IDs of the requests that it takes from `route`.
+    ///
+    /// A [keyless route](super::keyless) is left out, because it takes no request that has an ID.
+    fn overlapping_routes(&self, route: &Route) -> BTreeSet<String> {
+        let rules = |route: &Route| self.first_with_rules[&route.index];
+        let own_rules = rules(route);
+
+        self.overlaps
+            .ahead_of(route)
+            .into_iter()
+            .filter(|other| rules(other) != own_rules && !other.is_keyless())
+            .map(describe_requests)
+            .collect()
+    }
 }
 
 /// Describes the requests that match `route`, as in `PATCH,POST api.example/orders (any case)`.
@@ -346,9 +371,9 @@ impl IdSettings {
             expanded: table.expansions.settings.clone(),
         };
 
-        let overlaps = Overlaps::new(table.all());
+        let analysis = Analysis::new(table);
         for route in &table.routes {
-            settings.add_route(route, &overlaps);
+            settings.add_route(route, &analysis);
         }
 
         // This comes last, so that the kind of a route does not depend on how a value is written.
@@ -428,10 +453,10 @@ impl IdSettings {
         changes
     }
 
-    fn add_route(&mut self, route: &Route, overlaps: &Overlaps<'_>) {
+    fn add_route(&mut self, route: &Route, analysis: &Analysis<'_>) {
         let name = route.name.to_string();
         if !route.is_enforcing() {
-            self.unprotected.insert(name, matcher_of(route, overlaps));
+            self.unprotected.insert(name, matcher_of(route, analysis));
             return;
         }
 
@@ -439,7 +464,7 @@ impl IdSettings {
         if rules == self.defaults {
             self.like_defaults.insert(name);
         } else {
-            let matcher = matcher_of(route, overlaps);
+            let matcher = matcher_of(route, analysis);
             self.routes.insert(name, RouteSettings { matcher, rules });
         }
     }

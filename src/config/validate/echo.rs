@@ -5,7 +5,7 @@
 //! idempotency key, a route's `when` or a probe read that field, a retry would get another key or
 //! route, or would probe for another operation.
 
-use std::sync::Arc;
+use std::{collections::HashSet, sync::Arc};
 
 use oncegate_core::{
     idempotency::{
@@ -70,10 +70,16 @@ pub(super) fn check_when(
     overlaps: &Overlaps<'_>,
     sink: &mut Sink,
 ) {
+    let echoes: HashSet<&JsonPointer> = file
+        .all_rules()
+        .filter_map(|rules| Some(&rules.replay.echo.value.as_ref()?.0))
+        .collect();
+
     for (route, section) in routes.iter().zip(&file.routes) {
-        // Only a field of the body can be echoed.
+        // The routes of one path can all overlap, so they are compared only for a field that is
+        // echoed somewhere.
         let mut when = route.matcher.when.iter();
-        if !when.any(|condition| condition.field.reads_body()) {
+        if !when.any(|condition| echoes.iter().any(|echo| may_read(&condition.field, echo))) {
             continue;
         }
 
