@@ -31,6 +31,39 @@ pub(crate) enum RequestKind {
     Routed { format: Format, routes: usize },
     /// A large body, from which its route reads a new key and this many references.
     Referenced { format: Format, references: usize },
+    /// No key, and a small body with a field that each of [`COMPARING_ROUTES`] routes compares.
+    Compared(Comparison),
+}
+
+/// What the `when` of each route compares a field with.
+#[derive(Clone, Copy, PartialEq, Eq, strum::Display)]
+#[strum(serialize_all = "lowercase")]
+pub(crate) enum Comparison {
+    Values,
+    Patterns,
+}
+
+const COMPARING_ROUTES: usize = 1000;
+
+impl Comparison {
+    /// Returns the TOML of the routes. None matches [`BODY`], so every `when` is evaluated, and
+    /// each fails only near the end of the value.
+    fn routes(self) -> String {
+        let route = |number| {
+            let test = match self {
+                Self::Values => format!("=order-00000001{number:04}"),
+                Self::Patterns => format!("~=(?i)(order|refund)-00000001{number:04}"),
+            };
+            format!(
+                "[[route]]\nname = 'op{number}'\npath = '/payments'\n\
+                 when = ['json:/reference{test}']\n"
+            )
+        };
+        (0..COMPARING_ROUTES)
+            .map(route)
+            .collect::<Vec<_>>()
+            .concat()
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -98,6 +131,10 @@ impl Workload {
         )
     }
 
+    pub(crate) fn compared(comparison: Comparison) -> Self {
+        Self::new(Store::Memory, RequestKind::Compared(comparison))
+    }
+
     pub(crate) fn is_payment(self) -> bool {
         matches!(
             self.kind,
@@ -119,16 +156,16 @@ impl Workload {
         )
     }
 
-    fn parses_large_body(self) -> bool {
+    fn is_slow(self) -> bool {
         matches!(
             self.kind,
-            RequestKind::Routed { .. } | RequestKind::Referenced { .. }
+            RequestKind::Routed { .. } | RequestKind::Referenced { .. } | RequestKind::Compared(_)
         )
     }
 
     /// A batch is much shorter than a second, so most batches contain no periodic work.
     pub(crate) fn batch_requests(self) -> u32 {
-        if self.parses_large_body() { 1 } else { 10 }
+        if self.is_slow() { 1 } else { 10 }
     }
 
     /// Returns `configuration` with the workload's own settings.
@@ -146,6 +183,7 @@ impl Workload {
             RequestKind::Referenced { format, references } => {
                 format.route_with_references(references)
             }
+            RequestKind::Compared(comparison) => comparison.routes(),
             RequestKind::Unprotected
             | RequestKind::FirstExecution
             | RequestKind::Replay
@@ -163,6 +201,9 @@ impl Workload {
             }
             RequestKind::Referenced { format, references } => {
                 return format!("references, {format}, {references}");
+            }
+            RequestKind::Compared(comparison) => {
+                return format!("{comparison}, {COMPARING_ROUTES}");
             }
             RequestKind::FirstPayment if self.has_reuse => return "payment, reuse".to_owned(),
             RequestKind::FirstPayment => return "payment, first execution".to_owned(),
@@ -197,7 +238,8 @@ impl Workload {
             RequestKind::Unprotected
             | RequestKind::FirstExecution
             | RequestKind::Routed { .. }
-            | RequestKind::Referenced { .. } => {
+            | RequestKind::Referenced { .. }
+            | RequestKind::Compared(_) => {
                 client.expect(&request("/payments", None), 200, None)?;
             }
             RequestKind::FirstPayment | RequestKind::ReplayedPayment => {
@@ -220,7 +262,7 @@ impl Workload {
         profiler.start_new_profile()?;
         for number in 1..=requests {
             match self.kind {
-                RequestKind::Unprotected => {
+                RequestKind::Unprotected | RequestKind::Compared(_) => {
                     client.expect(&request("/payments", None), 200, None)?
                 }
                 RequestKind::FirstExecution => {
@@ -256,6 +298,7 @@ impl Workload {
             | RequestKind::FirstExecution
             | RequestKind::Routed { .. }
             | RequestKind::Referenced { .. }
+            | RequestKind::Compared(_)
             | RequestKind::FirstPayment => requests,
             RequestKind::Replay | RequestKind::Conflict | RequestKind::ReplayedPayment => 0,
         };
