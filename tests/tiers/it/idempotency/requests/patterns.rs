@@ -315,7 +315,7 @@ reference = ["xml:/call/params/param[5]/value"]
 
 const PROBE: &str = r#"
 unknown = "probe"
-probe.path = "/posts/{key}?password={xml:/call/params/param[2]/value}"
+probe.path = "/posts/{key}/{xml:/call/params/param[2]/value}"
 "#;
 
 fn xml_call(values: [&str; 5]) -> Req {
@@ -348,7 +348,7 @@ fn positions_select_a_reference_and_a_placeholder() {
         if exchange.request.method == "POST" {
             exchange.execute();
             exchange.close();
-        } else if exchange.request.target == "/posts/k?password=alice" {
+        } else if exchange.request.target == "/posts/k/alice" {
             exchange.respond(200, &[], b"<Done/>");
         } else {
             exchange.respond(404, &[], b"");
