@@ -42,6 +42,8 @@ pub(crate) struct ListQuery {
     pub(crate) state: Option<RecordState>,
     pub(crate) route: Option<String>,
     pub(crate) search: Option<String>,
+    /// Whether `search` omits its [partial matches](RecordPage::partial_matches).
+    pub(crate) exact: Option<bool>,
     /// Comma-separated patterns for [`RecordInfo::upstream_status`], such as `404,5xx`.
     pub(crate) status: Option<String>,
     pub(crate) older_than: Option<Age>,
@@ -56,6 +58,9 @@ pub(crate) struct ListQuery {
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub(crate) struct RecordPage {
     pub(crate) records: Vec<RecordInfo>,
+    /// How many of the last `records` have the text of `search` only as a part of a reference or ID.
+    #[serde(default)]
+    pub(crate) partial_matches: usize,
     /// How many records were read for this page, including those that did not match.
     pub(crate) scanned: usize,
     /// How many of them may match the other filters, but have references that cannot be read.

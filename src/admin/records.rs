@@ -11,6 +11,7 @@ mod list;
 mod purge;
 mod resolve_release;
 mod response;
+mod search;
 mod view;
 
 use std::sync::Arc;

@@ -11,6 +11,7 @@ use tokio::{task::yield_now, time::Instant};
 
 use super::{
     filter::{Period, Statuses},
+    search::{Match, Search},
     view,
 };
 use crate::{
@@ -19,7 +20,7 @@ use crate::{
         error::ApiError,
     },
     store::{Cursor, ListedRecord, Page, Store, StoreError, backend::Selection},
-    telemetry::{timestamp, unsafe_text::printable},
+    telemetry::timestamp,
 };
 
 const DEFAULT_LIMIT: usize = 100;
@@ -39,16 +40,14 @@ pub(super) const CONCURRENT_RECORDS: usize = 16;
 /// A list request fetches no further pages after this time.
 const TIME_BUDGET: Duration = Duration::from_secs(1);
 
-/// The shortest text that is searched for inside an ID. IDs are random, so a shorter one, such as
-/// an order's number, would occur in those of unrelated records.
-const MIN_PART_OF_ID: usize = 12;
-
-/// Returns the next records that match `query`. The page can be short even if more records follow.
+/// Returns the next records that match `query`, with the exact matches first. The page can be short
+/// even if more records follow.
 pub(super) async fn page(store: &Store, query: &ListQuery) -> Result<RecordPage, ApiError> {
     let mut cursor = parse_cursor(query.cursor.as_deref())?;
     let mut limit = check_limit(query.limit)?;
     let statuses = Statuses::parse(query.status.iter().flat_map(|list| list.split(',')))?;
     let period = Period::new(query.older_than, query.newer_than)?;
+    let search = Search::new(query.search.as_deref().unwrap_or_default());
     if needs_status(query) {
         // Reading more responses, if they are large, could outlast the client's timeout.
         limit = limit.min(DEFAULT_LIMIT);
@@ -59,14 +58,15 @@ pub(super) async fn page(store: &Store, query: &ListQuery) -> Result<RecordPage,
 
     let mut scanned = 0;
     let mut unreadable_references = 0;
-    let mut records = Vec::new();
+    let (mut exact, mut partial) = (Vec::new(), Vec::new());
+    let mut is_finished = false;
     for _ in 0..MAX_STORE_PAGES {
-        let missing = limit - records.len();
+        let missing = limit - exact.len() - partial.len();
         let read_at = timestamp::now();
         let page = match read_page(store, query, &cursor, missing).await {
             Ok(Some(page)) => page,
             Ok(None) => return Err(invalid_cursor()),
-            Err(error) if records.is_empty() => return Err(error.into()),
+            Err(error) if missing == limit => return Err(error.into()),
             // The client gets the partial result, and can resume from the cursor.
             Err(_) => break,
         };
@@ -79,27 +79,26 @@ pub(super) async fn page(store: &Store, query: &ListQuery) -> Result<RecordPage,
             .filter(|entry| may_hide_match(query, entry))
             .count();
 
-        matching.retain(|entry| matches_query(query, entry));
-        for entries in matching.chunks(CONCURRENT_RECORDS) {
-            let described = entries
-                .iter()
-                .map(|entry| describe(store, query, &statuses, entry, now));
-            records.extend(join_all(described).await.into_iter().flatten());
+        let (mut exact_entries, mut partial_entries) = (Vec::new(), Vec::new());
+        for entry in matching {
+            match matches_query(query, &search, &entry) {
+                Some(Match::Exact) => exact_entries.push(entry),
+                Some(Match::Partial) => partial_entries.push(entry),
+                None => {}
+            }
         }
+        exact.extend(describe_all(store, query, &statuses, &exact_entries, now).await);
+        partial.extend(describe_all(store, query, &statuses, &partial_entries, now).await);
 
         let Some(next) = page.next else {
-            return Ok(RecordPage {
-                records,
-                scanned,
-                unreadable_references,
-                cursor: None,
-            });
+            is_finished = true;
+            break;
         };
         cursor = next;
 
         // Half of the requested records are enough. Each read fetches only the number still
         // missing, so reaching the exact limit could take many small reads.
-        let has_enough = records.len() * 2 >= limit;
+        let has_enough = (exact.len() + partial.len()) * 2 >= limit;
         if has_enough || started.elapsed() >= TIME_BUDGET {
             break;
         }
@@ -109,10 +108,11 @@ pub(super) async fn page(store: &Store, query: &ListQuery) -> Result<RecordPage,
     }
 
     Ok(RecordPage {
-        records,
+        partial_matches: partial.len(),
+        records: exact.into_iter().chain(partial).collect(),
         scanned,
         unreadable_references,
-        cursor: Some(cursor.to_string()),
+        cursor: (!is_finished).then(|| cursor.to_string()),
     })
 }
 
@@ -150,6 +150,24 @@ async fn read_page(
 
 fn needs_status(query: &ListQuery) -> bool {
     query.upstream_status == Some(true) || query.status.is_some()
+}
+
+/// Describes those of `entries` that have one of `statuses`.
+async fn describe_all(
+    store: &Store,
+    query: &ListQuery,
+    statuses: &Statuses,
+    entries: &[ListedRecord],
+    now: WallMillis,
+) -> Vec<RecordInfo> {
+    let mut records = Vec::new();
+    for chunk in entries.chunks(CONCURRENT_RECORDS) {
+        let described = chunk
+            .iter()
+            .map(|entry| describe(store, query, statuses, entry, now));
+        records.extend(join_all(described).await.into_iter().flatten());
+    }
+    records
 }
 
 /// Returns `None` if the record does not have one of `statuses`.
@@ -226,9 +244,15 @@ fn may_hide_match(query: &ListQuery, entry: &ListedRecord) -> bool {
     }
 }
 
-fn matches_query(query: &ListQuery, entry: &ListedRecord) -> bool {
-    let search = query.search.as_deref();
-    matches_state_and_route(query, entry) && search.is_none_or(|text| matches_search(text, entry))
+fn matches_query(query: &ListQuery, search: &Search, entry: &ListedRecord) -> Option<Match> {
+    if !matches_state_and_route(query, entry) {
+        return None;
+    }
+
+    match search.compare(entry)? {
+        Match::Partial if query.exact == Some(true) => None,
+        kind @ (Match::Exact | Match::Partial) => Some(kind),
+    }
 }
 
 fn matches_state_and_route(query: &ListQuery, entry: &ListedRecord) -> bool {
@@ -242,46 +266,4 @@ fn matches_state_and_route(query: &ListQuery, entry: &ListedRecord) -> bool {
     let wanted_route = query.route.as_deref();
     query.state.is_none_or(|wanted| state == wanted)
         && wanted_route.is_none_or(|wanted| route == Some(wanted))
-}
-
-/// Returns whether `text` occurs in a reference or names one of the record's IDs, ignoring case.
-fn matches_search(text: &str, entry: &ListedRecord) -> bool {
-    let summary = entry.summary.as_ref().ok();
-    let details = summary.and_then(|summary| summary.details.as_ref());
-    let wanted = fold_case(text.trim());
-
-    if let Some(details) = details {
-        for reference in details.references.readable() {
-            if fold_case(&reference.value).contains(&wanted) {
-                return true;
-            }
-        }
-    }
-
-    // The reference on the error page is a problem type followed by the record's ID.
-    let record_id = entry.id.to_string();
-    if let Some((_, last_word)) = wanted.rsplit_once(' ')
-        && last_word.eq_ignore_ascii_case(&record_id)
-    {
-        return true;
-    }
-
-    let mut ids = vec![record_id];
-    if let Some(details) = details {
-        ids.extend(details.request_id.clone());
-        ids.extend(details.trace_id.map(hex::encode));
-        ids.extend(details.stamp.map(|stamp| stamp.to_string()));
-    }
-
-    let may_be_part = wanted.is_empty() || wanted.len() >= MIN_PART_OF_ID;
-    ids.iter()
-        .map(|id| fold_case(id))
-        .any(|id| id == wanted || (may_be_part && id.contains(&wanted)))
-}
-
-/// Prepares `text` for a comparison that ignores case. Control and invisible characters are
-/// replaced as in the values that the API shows, so that a shown value can be searched for. Upper
-/// case is used, because the lower case of a Greek sigma depends on its position in the word.
-fn fold_case(text: &str) -> String {
-    printable(text).to_uppercase()
 }

@@ -1,6 +1,7 @@
 //! `oncegate keys list`: pages through `GET /records` and prints the results.
 
 mod csv_export;
+mod exact_first;
 
 use std::collections::BTreeSet;
 
@@ -43,8 +44,8 @@ pub(super) struct Args {
     route: Option<String>,
 
     /// Only list records with this text in a reference, ignoring case. Also finds a stamp, request
-    /// ID, trace ID or record ID, given whole or at least 12 characters of it. A warning
-    /// counts the records whose references cannot be read
+    /// ID, trace ID or record ID, given whole or at least 12 characters of it. Exact matches come
+    /// first. A warning counts the records whose references cannot be read
     #[arg(long, value_name = "TEXT")]
     search: Option<String>,
 
@@ -169,7 +170,7 @@ impl Listing<'_> {
         let mut seen_ids = SeenIds::default();
         let mut scanned = 0;
 
-        for page in self.client.record_pages(self.filters.clone()) {
+        for page in exact_first::pages(self.client, self.filters.clone()) {
             let page = page?;
             scanned += page.scanned;
             printer.show_progress(format!("read {}", pluralize(scanned, "record")));

@@ -15,6 +15,7 @@ mod keys;
 mod long_listings;
 mod openapi;
 mod running_proxy;
+mod search_order;
 mod verdict_files;
 mod webhook_verdicts;
 mod wrong_guesses;
