@@ -30,7 +30,7 @@ use crate::{
     runtime::{boot_time::BootTime, descriptors},
     store::checks::unresolved::UnknownCount,
     telemetry::metrics::RouteEvent,
-    upstream::CheckResult,
+    upstream::{CheckAnswer, CheckResult},
 };
 
 /// How long a probe or a late response has to resolve an unknown outcome. The alert
@@ -126,6 +126,8 @@ impl Kind<'_> {
             | Self::ProbeMissed
             | Self::ProbeControl
             | Self::ReleasedButExecuted(_) => Some(Error),
+            // A slow address still gets requests, and nothing else shows that an idle API hangs.
+            Self::HealthCheck(result) if result.answer == CheckAnswer::Slow => Some(Warning),
             Self::HealthCheck(_) | Self::StoreNotDurable(_) | Self::AllOff(_) | Self::Risk(_) => {
                 Some(Note)
             }
@@ -267,6 +269,7 @@ impl Finding<'_> {
         match &self.kind {
             Kind::Fault(fault, _) => Some(fault.party()),
             Kind::ApiRefusing(_) => Some(Party::Api),
+            Kind::HealthCheck(result) if result.answer == CheckAnswer::Slow => Some(Party::Api),
             Kind::ReloadFailed => Some(Party::Oncegate),
             Kind::DataLoss { .. } => Some(Party::Store),
             _ => None,
