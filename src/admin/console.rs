@@ -92,6 +92,16 @@ const FILES: &[StaticFile] = &[
         content: include_str!("console/batch.js"),
     },
     StaticFile {
+        path: "/ui/drafts.js",
+        media_type: JAVASCRIPT,
+        content: include_str!("console/drafts.js"),
+    },
+    StaticFile {
+        path: "/ui/unconfirmed.js",
+        media_type: JAVASCRIPT,
+        content: include_str!("console/unconfirmed.js"),
+    },
+    StaticFile {
         path: "/ui/sharing.js",
         media_type: JAVASCRIPT,
         content: include_str!("console/sharing.js"),

@@ -3,19 +3,26 @@
 
 const TOKEN_KEY = "oncegate-admin-token";
 const ROLE_KEY = "oncegate-role";
+const SHOW_RESPONSES_KEY = "oncegate-show-responses";
 const TIMEOUT_MS = 15_000;
 const PAGE_SIZE = 500;
 
 export const storedToken = () => sessionStorage.getItem(TOKEN_KEY);
 export const storeToken = (token) => sessionStorage.setItem(TOKEN_KEY, token);
-export const storeRole = (role) => sessionStorage.setItem(ROLE_KEY, role);
+
+/** Takes the response of `/overview`, and keeps what it allows. */
+export function storePermissions({ role, show_responses }) {
+  sessionStorage.setItem(ROLE_KEY, role);
+  sessionStorage.setItem(SHOW_RESPONSES_KEY, show_responses);
+}
 
 /** This only decides what the page offers. The server refuses the read token's changes. */
 export const isReadOnly = () => sessionStorage.getItem(ROLE_KEY) === "read";
 
+export const mayShowResponses = () => sessionStorage.getItem(SHOW_RESPONSES_KEY) === "true";
+
 export function forgetToken() {
-  sessionStorage.removeItem(TOKEN_KEY);
-  sessionStorage.removeItem(ROLE_KEY);
+  for (const key of [TOKEN_KEY, ROLE_KEY, SHOW_RESPONSES_KEY]) sessionStorage.removeItem(key);
 }
 
 /** A failed request. `status` is 0 if no response arrived. */
@@ -50,7 +57,8 @@ export async function request(path, { body, token = storedToken(), signal } = {}
   }
 
   const message = json?.detail ?? `Unexpected response with status ${response.status}.`;
-  throw new ApiError(response.status, message);
+  // A store's own message has no full stop, and other sentences may follow it.
+  throw new ApiError(response.status, message.replace(/\.?$/, "."));
 }
 
 /** Returns the record with this ID, or null if there is none. */

@@ -3,13 +3,13 @@
 import { findRecord, request } from "./api.js";
 import { byId, countRecords } from "./dom.js";
 import { OTHER_BODY } from "./form.js";
-import { hasChanged, isResolvable, references } from "./record.js";
+import { isResolvable, references } from "./record.js";
 import { listedRecords } from "./table.js";
 
 /**
  * @typedef {object} Outcome
  * @property {ListedRecord[]} resolved
- * @property {{ message: string, record?: ListedRecord }[]} failures
+ * @property {{ message: string, record?: ListedRecord, isUnconfirmed?: boolean }[]} failures
  * @property {{ listed: ListedRecord, current: ListedRecord | null }[]} conflicts
  */
 
@@ -39,7 +39,8 @@ const OPEN_RECORD = "Open the record to see whether it still needs a verdict.";
  *
  * Returns a `refusal` if nothing has changed, and the operator can correct the form. Otherwise
  * returns the `resolved` records, the `failures`, and the `conflicts`. A failure has a `message`,
- * and may have a `record`. A conflict has the `listed` record, and the `current` one or null.
+ * and may have a `record`, whose verdict may have taken effect if it `isUnconfirmed`. A conflict has
+ * the `listed` record, and the `current` one or null.
  * @type {(verdict: Verdict, change: Change, stop: AbortSignal) => Promise<Outcome | { refusal: string }>}
  */
 export async function resolveAll({ records, executed }, change, stop) {
@@ -75,10 +76,14 @@ export async function resolveAll({ records, executed }, change, stop) {
       } else if (error.status === 404 || error.status === 409) {
         // If the record cannot be read, it may still need a verdict, so its row stays as it is.
         const current = error.status === 404 ? null : await findRecord(record.id).catch(() => record);
-        failures.push({ record, message: describeConflict(record, current) ?? error.message });
+        failures.push({ record, message: describeConflict(record, current) });
         conflicts.push({ listed: record, current });
       } else {
-        failures.unshift({ record, message: `${error.message} Stopped with ${remaining} unconfirmed.` });
+        // Only a 4xx shows that nothing was written.
+        const isUnconfirmed = error.status < 400 || error.status >= 500;
+        const effect = isUnconfirmed ? "Your verdict may have taken effect." : "Your verdict was not applied.";
+        const message = `${error.message} Stopped with ${remaining} unconfirmed. ${effect}`;
+        failures.unshift({ record, message, isUnconfirmed });
         break;
       }
     }
@@ -87,16 +92,17 @@ export async function resolveAll({ records, executed }, change, stop) {
   return { resolved, failures, conflicts };
 }
 
+/** @type {(listed: ListedRecord, current: ListedRecord) => boolean} */
+export const isLaterAttempt = (listed, current) => Boolean(current.since) && current.since !== listed.since;
+
 /**
- * Says how the `listed` record has become the `current` one. Returns null if they agree.
- * @type {(listed: ListedRecord, current: ListedRecord | null) => string | null}
+ * Says how the `listed` record has become the `current` one. The admin API's own message would not
+ * do, because it names members of a request that the form does not have.
+ * @type {(listed: ListedRecord, current: ListedRecord | null) => string}
  */
 function describeConflict(listed, current) {
   if (!current) return RECORD_GONE;
-  if (!hasChanged(listed, current)) return null;
-
-  const isLaterAttempt = current.since && current.since !== listed.since;
-  return `${isLaterAttempt ? ATTEMPTED_AGAIN : RECORD_CHANGED} ${OPEN_RECORD}`;
+  return `${isLaterAttempt(listed, current) ? ATTEMPTED_AGAIN : RECORD_CHANGED} ${OPEN_RECORD}`;
 }
 
 /**

@@ -98,6 +98,13 @@ export function relativeTime(timestamp, now = Date.now()) {
   return element("time", { datetime: timestamp, title: timestamp }, text);
 }
 
+/** Returns, for example, "90 seconds" or "24 hours". It rounds down. */
+export function durationText(milliseconds) {
+  const seconds = milliseconds / 1000;
+  const unit = LARGER_UNITS.find((larger) => seconds >= 2 * larger.seconds) ?? SECOND;
+  return pluralize(Math.floor(seconds / unit.seconds), unit.name);
+}
+
 /** Shows an RFC 3339 timestamp in UTC, as the report, the log and `oncegate keys` do. */
 export function absoluteTime(timestamp) {
   const text = new Date(timestamp).toISOString().replace(/T(.{8}).*/, " $1 UTC");

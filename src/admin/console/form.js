@@ -1,6 +1,7 @@
 // The form of a verdict. It offers the fields that the records allow, and says what the verdict does.
 
-import { byId, countRecords, withCode } from "./dom.js";
+import { absoluteTime, byId, countRecords, durationText, withCode } from "./dom.js";
+import { findDraft } from "./drafts.js";
 import { otherCaseWarning, parseList } from "./list.js";
 import { isStoredRejection, nameList } from "./record.js";
 import { findsParts } from "./search.js";
@@ -17,10 +18,11 @@ const WEBHOOK_RESPONSE =
   "For a webhook, give the status 200, with the body if the sender expects one. " +
   "The verdict is final, so you cannot correct the response later.";
 
-const KEYLESS_EXECUTED =
+/** @type {(duration: string) => string} */
+const keylessExecuted = (duration) =>
   "On a route without keys, an identical request may be a new order, so the verdict takes no response. " +
-  "Such an order is refused too, until the record expires. " +
-  "To allow it, tell the customer what you found, and then use `oncegate keys release`.";
+  `Such an order is refused too, for ${duration} after you confirm. ` +
+  "To allow it sooner, tell the customer what you found, and then use `oncegate keys release`.";
 
 const KEYLESS_NOT_EXECUTED =
   "On a route without keys, the next identical request executes, whether it is a retry or a new order.";
@@ -36,7 +38,8 @@ const takesResponse = ({ records, executed }) => executed && !records.some(isKey
 export const verdictName = (executed) => (executed ? "executed" : "not executed");
 
 /**
- * Prepares an empty form for `verdict`, which says whether its `records` were `executed`.
+ * Prepares the form for `verdict`, which says whether its `records` were `executed`. The fields are
+ * empty, unless an earlier try of this verdict has failed.
  * @type {(verdict: Verdict) => void}
  */
 export function resetForm(verdict) {
@@ -57,6 +60,14 @@ export function resetForm(verdict) {
   byId("resolve-error").textContent = "";
   // A body describes one operation and must not be replayed to other callers.
   byId("body-field").hidden = !takesResponse(verdict) || records.length > 1;
+  byId("expiry").replaceChildren(...expiryNotice(records));
+
+  const draft = findDraft(verdict);
+  byId("reason").value = draft?.reason ?? "";
+  if (takesResponse(verdict)) {
+    byId("status").value = draft?.status ?? "";
+    byId("body").value = draft?.body ?? "";
+  }
 
   updateForm(verdict);
 }
@@ -86,8 +97,32 @@ function webhookAdvice(records) {
 /** @type {(verdict: Verdict) => string} */
 function keylessAdvice({ records, executed }) {
   if (!executed) return KEYLESS_NOT_EXECUTED;
-  if (records.every(isKeyless)) return KEYLESS_EXECUTED;
-  return `${KEYLESS_EXECUTED} To give a response to the records of other routes, mark those separately.`;
+
+  const advice = keylessExecuted(retentionText(records.filter(isKeyless)));
+  if (records.every(isKeyless)) return advice;
+  return `${advice} To give a response to the records of other routes, mark those separately.`;
+}
+
+/** @type {(record: ListedRecord) => number} */
+const expiresAt = (record) => Date.parse(record.expires_at ?? "");
+
+/**
+ * Says how long `records` will exist after the verdict "executed", which restarts their retention.
+ * For a stored error without a key, that is only the route's `key.window`.
+ * @type {(records: ListedRecord[]) => string}
+ */
+function retentionText(records) {
+  const retentions = records.map((record) => expiresAt(record) - Date.parse(record.changed_at ?? ""));
+  const shortest = durationText(Math.min(...retentions));
+  const longest = durationText(Math.max(...retentions));
+  return shortest === longest ? shortest : `between ${shortest} and ${longest}`;
+}
+
+/** @type {(records: ListedRecord[]) => (string | Node)[]} */
+function expiryNotice(records) {
+  const first = new Date(Math.min(...records.map(expiresAt)));
+  const subject = records.length > 1 ? "the first of these records" : "the record";
+  return [`Without a verdict, ${subject} expires at `, absoluteTime(first.toISOString()), "."];
 }
 
 /**
@@ -111,7 +146,7 @@ export function updateForm(verdict) {
 
   if (isImpossible) byId("consequence").textContent = KEEPS_REJECTION;
   else if (needsResponse && !status) byId("consequence").textContent = NEEDS_RESPONSE;
-  else byId("consequence").textContent = consequence(executed, status, body);
+  else byId("consequence").textContent = consequence(verdict, status, body);
 
   try {
     if (body) JSON.parse(body);
@@ -121,8 +156,8 @@ export function updateForm(verdict) {
   }
 }
 
-/** @type {(executed: boolean, status: string, body: string) => string} */
-function consequence(executed, status, body) {
+/** @type {(verdict: Verdict, status: string, body: string) => string} */
+function consequence({ records, executed }, status, body) {
   if (!executed) {
     return (
       "The next retry will be sent to your API. If an operation did run, or is still running, " +
@@ -134,7 +169,8 @@ function consequence(executed, status, body) {
   const withoutStatus = byId("status").required ? "the response that you enter" : "the error response-not-stored";
   const reply = status ? `status ${status} with ${content}` : withoutStatus;
   return (
-    `Retries will not reach your API. They will get ${reply}. ` + "If an operation did not run, it will stay undone."
+    `For ${retentionText(records)}, retries will not reach your API. They will get ${reply}. ` +
+    "If an operation did not run, it will stay undone. After that time, a retry executes."
   );
 }
 

@@ -1,6 +1,6 @@
 // The console's entry point. It handles sign-in, navigation and polling.
 
-import { forgetToken, isReadOnly, request, storeRole, storeToken, storedToken } from "./api.js";
+import { forgetToken, isReadOnly, request, storePermissions, storeToken, storedToken } from "./api.js";
 import { byId, showNotice } from "./dom.js";
 import { POLL_SECONDS, refreshOverview } from "./overview.js";
 import { closeRecords, isRecordsPage, openRecords } from "./records.js";
@@ -67,8 +67,7 @@ byId("sign-in").addEventListener("submit", async (event) => {
     if (!PRINTABLE_ASCII.test(token)) {
       throw new Error("An admin token consists of ASCII characters without spaces.");
     }
-    const { role } = await request("overview", { token });
-    storeRole(role);
+    storePermissions(await request("overview", { token }));
     storeToken(token);
   } catch (error) {
     byId("token").select();

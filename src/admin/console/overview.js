@@ -1,6 +1,6 @@
 // The overview page. It lays out the report, whose parts the server has chosen and worded.
 
-import { request, storeRole } from "./api.js";
+import { request, storePermissions } from "./api.js";
 import { byId, capitalized, element, relativeTime, routeLabel, sentence, svgElement, withCode } from "./dom.js";
 import { notice, partyBox } from "./findings.js";
 import { recentAnswers } from "./recent.js";
@@ -15,8 +15,8 @@ export async function refreshOverview() {
   let failure = "";
   try {
     const [overview, report] = await Promise.all([request("overview"), request("report")]);
-    // A reload of the configuration can give the token another role.
-    storeRole(overview.role);
+    // A reload of the configuration can change what the token is allowed to do.
+    storePermissions(overview);
     showSummary(report);
     showUnknownCount(report.unknown_records);
     showInstance(overview);

@@ -1,6 +1,6 @@
 // Describes one record, and shows the details dialog.
 
-import { findRecord, isReadOnly, request } from "./api.js";
+import { findRecord, isReadOnly, mayShowResponses, request } from "./api.js";
 import { absoluteTime, byId, element, routeLabel, showNotice, untrusted, untrustedBlock } from "./dom.js";
 
 const UNKNOWN_CAUSES = {
@@ -25,6 +25,9 @@ export function stateBadge(record) {
     }
     case "completed":
       return completedBadge(record);
+    // The admin API has no such state. A row gets it if its record disappears.
+    case "gone":
+      return badge("neutral", "Released or expired");
     default:
       return badge("error", "Cannot be read");
   }
@@ -114,7 +117,7 @@ export function showDetails(record, listed = record) {
   byId("details-fields").replaceChildren(...nodes);
 
   const hasResponse = record.upstream_status || (record.response?.status && !record.cancelled);
-  byId("details-response").replaceChildren(...(hasResponse ? [responseButton(record)] : []));
+  byId("details-response").replaceChildren(...(hasResponse && mayShowResponses() ? [responseButton(record)] : []));
 
   // What the operator has looked up for the row says nothing about a later attempt.
   const isRowStale = hasChanged(listed, record);

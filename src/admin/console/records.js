@@ -4,21 +4,24 @@
 // Every row answers the text that is in the search box. Otherwise "select all" would give a verdict
 // to records that the operator has not checked.
 
-import { findRecord } from "./api.js";
-import { byId, countRecords, showNotice } from "./dom.js";
+import { findRecord, isReadOnly } from "./api.js";
+import { byId, countRecords, element, showNotice, untrusted } from "./dom.js";
 import { listWarning, parseList, pastedList } from "./list.js";
-import { RECORD_PREFIX, showDetails } from "./record.js";
+import { RECORD_PREFIX, displayName, showDetails } from "./record.js";
 import { confirmResolution } from "./resolve.js";
 import { isRecordId, matchingPages, unreadableWarning } from "./search.js";
 import { addRows, listedRecords, removeRows, selectedRecords } from "./table.js";
 
-/** No further page is loaded once this many records match. */
-const ROW_LIMIT = 1000;
+/** A search pauses after this many more rows. Partial matches do not count, as they have their own limit. */
+const ROW_STEP = 1000;
 const SEARCH_DELAY_MS = 200;
 
 const NO_RECORD = "A refused request leaves no record, and a record may have been released or have expired.";
+const RECORD_GONE = "The record is gone: it has expired or was released. A retry will execute.";
 const WHAT_IS_SEARCHED = "Only references and IDs are searched. A route's “reference” setting chooses its references.";
 const LOOK_UNDER_ALL = "Other records are under All.";
+const ASK_FOR_VERDICTS = "Look each one up in your backend, then record the result.";
+const PARTIAL_OMITTED = "All exact matches are listed, but other matches may be missing. To find those, type more.";
 const LIST_HINT =
   "A list matches whole references. To find a part or a request ID, remove the double quotes. " +
   "Put them around a reference that contains a comma.";
@@ -28,9 +31,8 @@ const VIEWS = {
   "#unknown": {
     filter: { state: "unknown" },
     isScan: false,
-    description:
-      "These requests may or may not have been executed. " +
-      "Look each one up in your backend, then record the result.",
+    description: "These requests may or may not have been executed.",
+    task: ASK_FOR_VERDICTS,
     empty: "There are no unknown outcomes.",
     noMatch: "No unknown record matches",
     noMatchHint: LOOK_UNDER_ALL,
@@ -38,9 +40,8 @@ const VIEWS = {
   "#errors": {
     filter: { state: "completed", status: "5xx" },
     isScan: true,
-    description:
-      "Retries of these requests get the stored 5xx, and they may or may not have had an effect. " +
-      "Look each one up in your backend, then record the result.",
+    description: "Retries of these requests get the stored 5xx, and they may or may not have had an effect.",
+    task: ASK_FOR_VERDICTS,
     empty: "There are no stored server errors.",
     noMatch: "No stored server error matches",
     noMatchHint: LOOK_UNDER_ALL,
@@ -97,7 +98,8 @@ function openView(hash) {
   clearVerdictResults();
   viewHash = hash;
   for (const link of byId("views").children) link.ariaCurrent = link.hash === hash;
-  byId("view-description").textContent = view().description;
+  const { description, task } = view();
+  byId("view-description").textContent = task && !isReadOnly() ? `${description} ${task}` : description;
   byId("start").textContent = view().isScan ? "Search" : "Refresh";
 
   if (isRecordId(search.value.trim())) search.value = "";
@@ -111,11 +113,17 @@ function openView(hash) {
 
 async function openRecord(hash) {
   const id = hash.slice(RECORD_PREFIX.length).toLowerCase();
+  if (!isRecordId(id)) {
+    showNotice("record-error", "This link is incomplete. A record's ID has 64 hexadecimal digits.");
+    return;
+  }
+
+  const name = knownName(id);
   let record;
-  let failure = `No record has this ID. ${NO_RECORD}`;
+  let failure = name ? RECORD_GONE : `No record has this ID. ${NO_RECORD}`;
 
   try {
-    if (isRecordId(id)) record = await findRecord(id);
+    record = await findRecord(id);
   } catch (error) {
     failure = `Cannot read the record: ${error.message}`;
   }
@@ -123,15 +131,25 @@ async function openRecord(hash) {
   if (location.hash !== hash || document.querySelector("dialog[open]")) return;
 
   if (record) {
-    const listed = listedRecords().find((other) => other.id === id);
     openedRecord = record;
-    showDetails(record, listed);
+    showDetails(record, listedRecord(id));
   } else {
-    showNotice("record-error", failure);
+    showNotice("record-error", element("strong", {}, untrusted(name ?? id)), `: ${failure}`);
   }
 }
 
-/** Replaces a record in the address bar with the view. This fires no `hashchange`. */
+const listedRecord = (id) => listedRecords().find((record) => record.id === id);
+
+/** Returns the name under which a row or a failure shows the record with this `id`, if one does. */
+function knownName(id) {
+  const listed = listedRecord(id);
+  return listed ? displayName(listed) : byId("failures").querySelector(`a[href$="${id}"]`)?.textContent;
+}
+
+/**
+ * Replaces a record in the address bar with the view, which fires no `hashchange`. Every other
+ * action begins with this, so that no message about that record stays above its result.
+ */
 function leaveRecord() {
   if (location.hash !== viewHash) history.pushState(null, "", viewHash);
   byId("record-error").textContent = "";
@@ -198,6 +216,11 @@ async function loadMatches(query, signal) {
     showStatus({ progress: progress(), placeholder: "Searching…", canStop: true });
   };
 
+  // A list is expected to have a row for each of its values.
+  const list = parseList(query);
+  let pauseAt = ROW_STEP + (list?.size ?? 0);
+  let warning = "";
+
   showProgress();
   for await (const page of matchingPages(view().filter, query, signal)) {
     signal.throwIfAborted();
@@ -205,22 +228,32 @@ async function loadMatches(query, signal) {
     scanned += page.scanned;
     unreadable += page.unreadable_references;
     showUnreadable(unreadable);
+    if (page.omitsPartialMatches) warning = PARTIAL_OMITTED;
 
-    if (page.cursor && listedRecords().length >= ROW_LIMIT) {
-      const warning = "There may be more records. Narrow the search, or resolve these first.";
-      showStatus({ progress: progress(), warning });
-      return;
+    const exactCount = listedRecords().filter((record) => !record.isPartial).length;
+    if (page.cursor && exactCount >= pauseAt) {
+      await askToContinue(progress(), signal);
+      pauseAt = exactCount + ROW_STEP;
     }
     showProgress();
   }
 
-  const list = parseList(query);
   const records = listedRecords();
   showStatus({
     progress: progress() && `${progress()}. The search has finished.`,
     noMatch: noMatchText(query, list),
-    warning: list && records.length ? listWarning(list, records) : "",
+    warning: list && records.length ? listWarning(list, records) : warning,
   });
+}
+
+/** Waits for the operator, because a browser cannot hold a row for every record of a large store. */
+async function askToContinue(progress, signal) {
+  const warning = "There may be more records. Choose Show more, or narrow the search.";
+  showStatus({ progress, warning, canContinue: true });
+
+  await new Promise((resolve) => byId("more").addEventListener("click", resolve, { once: true, signal }));
+  search.focus();
+  showStatus({ progress });
 }
 
 /** Scrolls only for the first count, because the operator may be selecting rows during a scan. */
@@ -244,8 +277,9 @@ function noMatchText(query, list) {
  * Sets the messages above the table. If it has no rows, `placeholder` appears until a search has
  * finished, and `noMatch` afterwards.
  */
-function showStatus({ progress = "", placeholder = "", noMatch = "", warning = "", error = "", canStop }) {
+function showStatus({ progress = "", placeholder = "", noMatch = "", warning = "", error = "", canStop, canContinue }) {
   byId("stop").hidden = !canStop;
+  byId("more").hidden = !canContinue;
   byId("scanned").textContent = progress;
 
   if (listedRecords().length) byId("records-placeholder").textContent = "";
@@ -258,7 +292,11 @@ function showStatus({ progress = "", placeholder = "", noMatch = "", warning = "
 
 /** A scan is too slow to repeat, so its rows stay, and show the result of the verdict. */
 const keepsRows = () => view()?.isScan;
-const askForVerdict = (records, executed) => confirmResolution(records, { executed, keepsRows });
+
+function askForVerdict(records, executed) {
+  leaveRecord();
+  confirmResolution(records, { executed, keepsRows });
+}
 
 byId("selected-executed").addEventListener("click", () => askForVerdict(selectedRecords(), true));
 byId("selected-not-executed").addEventListener("click", () => askForVerdict(selectedRecords(), false));
@@ -294,7 +332,10 @@ byId("stop").addEventListener("click", () => {
   showStatus({ progress: byId("scanned").textContent, warning });
 });
 
-search.addEventListener("input", () => resetSearch(SEARCH_DELAY_MS));
+search.addEventListener("input", () => {
+  leaveRecord();
+  resetSearch(SEARCH_DELAY_MS);
+});
 
 /**
  * Handles a paste or a drop. Its list replaces all of the text, because an earlier list was for
@@ -306,6 +347,7 @@ function replaceWithList(event) {
   search.value = pastedList(transfer.getData("text"));
 
   // A change by a script fires no `input` event.
+  leaveRecord();
   resetSearch();
 }
 

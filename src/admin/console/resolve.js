@@ -4,11 +4,13 @@
 import { storedToken } from "./api.js";
 import { readReplacements, resolveAll } from "./batch.js";
 import { byId, countRecords, element, showNotice, untrusted, withCode } from "./dom.js";
+import { discardDraft, saveDraft } from "./drafts.js";
 import { enteredChange, resetForm, updateForm, verdictName } from "./form.js";
 import { displayName, nameList, recordUrl } from "./record.js";
 import { unreadableWarning } from "./search.js";
 import { sharingReference } from "./sharing.js";
 import { focusRow, listedRecords, replaceRows, selectAll } from "./table.js";
+import { watchRecord } from "./unconfirmed.js";
 
 const dialog = byId("resolve");
 const fields = byId("resolve-fields");
@@ -60,11 +62,13 @@ function showResults({ executed, viewHash }, resolved, failures, nextRow) {
   }
 }
 
-function failureItem({ record, message }) {
+function failureItem({ record, message, isUnconfirmed }) {
   if (!record) return element("li", {}, message);
 
   const link = element("a", { href: recordUrl(record) }, untrusted(displayName(record)));
-  return element("li", {}, element("strong", {}, link), ": ", ...withCode(message));
+  const item = element("li", {}, element("strong", {}, link), ": ", ...withCode(message));
+  if (isUnconfirmed) item.append(" ", watchRecord(record));
+  return item;
 }
 
 /**
@@ -107,6 +111,8 @@ function setBusy(isBusy) {
   byId("confirm").disabled = isBusy;
   byId("cancel").textContent = isBusy ? "Stop" : "Cancel";
   byId("progress").hidden = !isBusy;
+  // While a disabled control has the focus, the browser ignores Escape.
+  if (isBusy) byId("progress").focus();
 
   // The operator can close the dialog early, but must not select rows that are about to move.
   byId("records-table").inert = isBusy;
@@ -117,6 +123,7 @@ function setBusy(isBusy) {
 dialog.addEventListener("submit", async (event) => {
   event.preventDefault();
   const change = enteredChange();
+  saveDraft(pending, change);
   byId("resolve-error").textContent = "";
   byId("resolved").textContent = "";
   running = new AbortController();
@@ -135,8 +142,10 @@ dialog.addEventListener("submit", async (event) => {
     return;
   }
 
-  // The rows change all at once as the dialog closes, so that none moves under the pointer later.
   const { resolved, failures } = result;
+  discardDraft({ records: resolved, executed: pending.executed });
+
+  // The rows change all at once as the dialog closes, so that none moves under the pointer later.
   const { replacements, readError } = await readReplacements(result, pending);
   for (const message of [warning, readError].filter(Boolean)) failures.push({ message });
 

@@ -5,6 +5,9 @@ import { countRecords } from "./dom.js";
 import { exactMatches, looseMatcher, parseList, withoutExactMatch } from "./list.js";
 import { isResolvable } from "./record.js";
 
+/** Once this many records match only in part, the rest of a search looks for exact matches alone. */
+const MAX_PARTIAL_MATCHES = 1000;
+
 export const isRecordId = (query) => /^[0-9a-f]{64}$/i.test(query);
 
 /** Returns whether the search for `query` also finds parts of references and IDs. */
@@ -18,7 +21,8 @@ export function unreadableWarning(count, consequence) {
 
 /**
  * Yields pages, as `recordPages` does, of the records that match both `query` and the query
- * parameters in `filter`.
+ * parameters in `filter`. Each record says whether its match `isPartial`, and a page says if it
+ * `omitsPartialMatches`.
  */
 export async function* matchingPages(filter, query, signal) {
   // The server searches for substrings, so `order-1` would also select `order-10`. A list has whole
@@ -28,16 +32,34 @@ export async function* matchingPages(filter, query, signal) {
   // The status costs the server another read of each record that it returns.
   const parameters = list ? filter : { ...filter, upstream_status: true };
   if (query && !list) parameters.search = query;
-  const pages = recordPages(parameters, signal);
+  const pages = limitPartialMatches(parameters, signal);
 
   const detailsByRoute = new Map();
   for await (const page of list ? selectedByList(list, pages) : pages) {
     const records = [];
-    for (const record of page.records) {
-      const described = await withOutcome(record, signal);
-      records.push(await withRouteRules(described, detailsByRoute, signal));
+    const exactCount = page.records.length - page.partial_matches;
+    for (const [index, record] of page.records.entries()) {
+      const described = await withRouteRules(await withOutcome(record, signal), detailsByRoute, signal);
+      records.push({ ...described, isPartial: index >= exactCount });
     }
     yield { ...page, records };
+  }
+}
+
+/** Like `recordPages`. It goes on to the last page, because any of them can have an exact match. */
+async function* limitPartialMatches(parameters, signal) {
+  let partialMatches = 0;
+  let cursor;
+  for await (const page of recordPages(parameters, signal)) {
+    yield page;
+    partialMatches += page.partial_matches;
+    cursor = page.cursor;
+    if (partialMatches >= MAX_PARTIAL_MATCHES) break;
+  }
+  if (!cursor) return;
+
+  for await (const page of recordPages({ ...parameters, exact: true, cursor }, signal)) {
+    yield { ...page, omitsPartialMatches: true };
   }
 }
 

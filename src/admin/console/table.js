@@ -17,12 +17,19 @@ import { displayName, isResolvable, recordUrl, referenceValues, references, shor
 
 const EXPIRY_WARNING_MS = 3_600_000;
 
-/** The rows, oldest first. Each has its `record`, its `node`, and a `checkbox` if resolvable. */
+/**
+ * The rows, with the exact matches first, and otherwise the oldest. Each has its `record`, its
+ * `node`, and a `checkbox` if resolvable.
+ */
 let rows = [];
 
 export const listedRecords = () => rows.map((row) => row.record);
 
 export const focusRow = ({ id }) => rows.find((row) => row.record.id === id)?.node.focus();
+
+/** `isPartial` marks a record that has the searched text only as a part of a reference or ID. */
+const comesAfter = (record, other) =>
+  record.isPartial === other.isPartial ? record.since > other.since : record.isPartial;
 
 /** Adds a row for each of `records` that has none yet. The other rows keep their selection. */
 export function addRows(records) {
@@ -30,7 +37,7 @@ export function addRows(records) {
     if (rows.some((row) => row.record.id === record.id)) continue;
 
     const row = newRow(record);
-    const later = rows.findIndex((other) => other.record.since > record.since);
+    const later = rows.findIndex((other) => comesAfter(other.record, record));
     byId("rows").insertBefore(row.node, rows[later]?.node ?? null);
     rows.splice(later < 0 ? rows.length : later, 0, row);
   }
@@ -55,8 +62,10 @@ export function replaceRows(replacements) {
     if (!replacements.has(row.record.id)) return [row];
 
     const record = replacements.get(row.record.id);
-    const newRows = record ? [newRow(record)] : [];
+    const newRows = record ? [newRow({ ...record, isPartial: row.record.isPartial })] : [];
+    const hasFocus = row.node.contains(document.activeElement);
     row.node.replaceWith(...newRows.map(({ node }) => node));
+    if (hasFocus) newRows[0]?.node.focus({ preventScroll: true });
     return newRows;
   });
   updateSelection();
@@ -75,7 +84,7 @@ function newRow(record) {
   const expiry = record.expires_at ? relativeTime(record.expires_at) : "";
   const node = element(
     "tr",
-    { tabindex: -1 },
+    { tabindex: -1, class: record.isPartial ? "partial" : "" },
     element("td", {}, checkbox ?? ""),
     element("td", {}, ...referenceLines(record)),
     element("td", { class: "route" }, routeLabel(record.route ?? "")),
@@ -121,6 +130,17 @@ export function selectAll(isSelected) {
 /** Returns the first reference of each row that has one. */
 const leadReferences = () => rows.flatMap((row) => referenceValues(row.record).slice(0, 1));
 
+/** Says which rows are exact matches, unless all are. */
+function matchSummary() {
+  const partial = rows.filter((row) => row.record.isPartial).length;
+  const exact = rows.length - partial;
+
+  if (!partial) return "";
+  if (!exact) return "No row is an exact match. Each has the text only as a part of a reference or ID.";
+  const first = exact === 1 ? "row is an exact match" : `${pluralize(exact, "row")} are exact matches`;
+  return `The first ${first}. The rest have the text only as a part of a reference or ID.`;
+}
+
 function updateSelection() {
   const count = selectedRecords().length;
   const selectable = selectableRows().length;
@@ -129,6 +149,7 @@ function updateSelection() {
   byId("records-table").hidden = !rows.length;
   byId("copy").hidden = !leadReferences().length;
   byId("copied").textContent = "";
+  byId("matches").textContent = matchSummary();
   byId("selection").textContent = selectable ? summary : "";
   byId("select-all").hidden = !selectable;
   byId("select-all").checked = count > 0 && count === selectable;

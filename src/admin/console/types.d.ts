@@ -7,11 +7,14 @@ interface ListedRecord {
   attempt?: string;
   caller?: string;
   since?: string;
+  changed_at?: string;
+  expires_at?: string;
   path?: string;
   stamp?: string;
   problem?: string;
   webhook?: boolean;
   keyless?: boolean;
+  resolved_by_operator?: boolean;
 }
 
 interface Verdict {

@@ -106,8 +106,15 @@ fn stored_response(
         StatusCode::NO_CONTENT | StatusCode::RESET_CONTENT | StatusCode::NOT_MODIFIED
     );
     if is_bodiless && (!body.is_empty() || content_type.is_some()) {
+        // The console shows this message, and its form has no field for the content type.
+        let extra = if body.is_empty() {
+            "content type"
+        } else {
+            "body"
+        };
         return Err(format!(
-            "A {code} response cannot have a body (RFC 9110). Remove `body` and `content_type`."
+            "A {code} response cannot have a body (RFC 9110). Remove the {extra}, or choose \
+             another status."
         ));
     }
 

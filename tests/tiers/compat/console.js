@@ -147,15 +147,17 @@ function holdVerdict(page, number) {
   });
 }
 
-/** Releases the record whose row has `reference`, as another operator would. */
-async function release(page, reference) {
+/** Resolves or releases the record whose row has `reference`, as another operator would. */
+async function changeRecord(page, reference, action, members) {
   const link = await rowOf(page, reference).getByTitle("Show details").getAttribute("href");
-  const address = new URL(`/records/${link.split("/").at(-1)}/release`, url);
+  const address = new URL(`/records/${link.split("/").at(-1)}/${action}`, url);
 
   const headers = { Authorization: `Bearer ${token}` };
-  const response = await fetch(address, { method: "POST", headers, body: JSON.stringify({ reason: "a test" }) });
-  assert.equal(response.status, 200);
+  const body = JSON.stringify({ reason: "a test", ...members });
+  assert.equal((await fetch(address, { method: "POST", headers, body })).status, 200);
 }
+
+const release = (page, reference) => changeRecord(page, reference, "release");
 
 async function expectNoAction(page) {
   assert.equal(await page.getByRole("checkbox").count(), 0);
@@ -662,11 +664,8 @@ const scenarios = {
     const details = page.locator("#details");
     const openDetails = (reference) => rowOf(page, reference).getByTitle("Show details").click();
 
-    // The verdict is applied, but its answer is lost.
-    await page.route(/\/resolve$/, (route) => route.fetch().then(() => route.abort()));
-    await chooseInToolbar(page, "executed", "order-1");
-    await confirmVerdict(page);
-    await page.locator("#failures").getByRole("link", { name: "order-1" }).click();
+    await changeRecord(page, "order-1", "resolve", { executed: true });
+    await openDetails("order-1");
     await details.getByText("Marked as executed by an operator").waitFor();
     await details.getByText("This record has changed since it was listed.").waitFor();
     assert.equal(await details.getByRole("button", { name: "Mark as" }).count(), 0);
@@ -675,7 +674,7 @@ const scenarios = {
 
     await page.route(/\/records\/\w+$/, (route) => route.abort(), { times: 1 });
     await openDetails("order-2");
-    await expectInView(page.getByText("Cannot read the record: oncegate did not respond."));
+    await expectInView(page.getByText("order-2: Cannot read the record: oncegate did not respond."));
     assert.ok(await details.isHidden());
     await openDetails("order-2");
     await details.getByRole("button", { name: "Mark as executed" }).waitFor();
@@ -683,7 +682,204 @@ const scenarios = {
 
     await release(page, "order-3");
     await openDetails("order-3");
-    await expectInView(page.getByText("No record has this ID."));
+    await expectInView(page.getByText("order-3: The record is gone"));
+  },
+
+  async exactMatches(browser) {
+    const page = await open(browser);
+    await signIn(page);
+    await goTo(page, "Records");
+    await chooseView(page, "All");
+    await waitForText(page, "Choose Search");
+
+    for (const order of ["42", "5"]) {
+      await scanFor(page, order);
+      const references = await listedReferences(page);
+      assert.equal(references[0], order);
+      assert.ok(references.length > 100 && references.length <= 1101, `${references.length} rows`);
+      await waitForText(page, "The first row is an exact match.");
+      assert.equal(await page.getByText("other matches may be missing").count(), order === "42" ? 0 : 1);
+      await screenshot(page, `exact-${order}`);
+    }
+  },
+
+  async manyExactMatches(browser) {
+    const page = await open(browser);
+    await signIn(page);
+    await goTo(page, "Records");
+    await chooseView(page, "All");
+    await waitForText(page, "Choose Search");
+
+    await page.getByLabel("Search").fill("shared");
+    await press(page, "Enter");
+    await waitForText(page, "There may be more records.");
+    assert.ok((await listedReferences(page)).length < 1200);
+    await screenshot(page, "show-more");
+
+    await button(page, "Show more").click();
+    await waitForText(page, "The search has finished.");
+    assert.equal((await listedReferences(page)).length, 1200);
+    assert.equal(await page.getByText("There may be more records.").or(button(page, "Show more")).count(), 0);
+  },
+
+  async keptDraft(browser) {
+    const page = await openQueue(browser, 2);
+    const entered = () => Promise.all(["#reason", "#status", "#body"].map((id) => page.locator(id).inputValue()));
+    const choose = async (verdict, ...rows) => {
+      for (const row of rows) await page.locator("#rows input").nth(row).check();
+      await button(page, `Mark as ${verdict}`).click();
+    };
+
+    await choose("executed", 0);
+    await page.getByLabel("Status to replay").fill("201");
+    await page.getByLabel("JSON body").fill('{"id":7}');
+    await page.context().setOffline(true);
+    await confirmVerdict(page);
+    await waitForText(page, "oncegate did not respond.");
+    await page.context().setOffline(false);
+
+    // Neither another record, nor a batch with this one, nor the other verdict gets the text.
+    for (const other of [["executed", 1], ["executed", 0, 1], ["not executed", 0]]) {
+      await choose(...other);
+      assert.deepEqual(await entered(), ["", "", ""]);
+      await button(page, "Cancel").click();
+      for (const checkbox of await page.locator("#rows input").all()) await checkbox.uncheck();
+    }
+
+    // The next try ends at the sign-in page.
+    await choose("executed", 0);
+    assert.deepEqual(await entered(), ["checked the ledger", "201", '{"id":7}']);
+    await page.route(/\/resolve$/, (route) => route.fulfill({ status: 401 }), { times: 1 });
+    await press(page, "Enter");
+    await signIn(page);
+
+    await choose("executed", 0);
+    await screenshot(page, "kept-draft");
+    await press(page, "Enter");
+    await waitForText(page, "Marked 1 record as executed");
+  },
+
+  async unconfirmedVerdict(browser) {
+    const [view, pid] = argument.split("/");
+    const page = await open(browser);
+    await signIn(page);
+    await listView(page, view, 40);
+    const references = await listedReferences(page);
+    const failures = page.locator("#failures");
+
+    // The browser gives up on the verdict, which the returned function then delivers.
+    const loseVerdict = async (verdict, reference, giveUp) => {
+      const held = new Promise((hold) => page.route(/\/resolve$/, hold, { times: 1 }));
+      await chooseInToolbar(page, verdict, reference);
+      await submitVerdict(page);
+      const route = await held;
+      await giveUp(route);
+      await failures.getByText(new RegExp(`^${reference}: .*Your verdict may have taken effect`)).waitFor();
+
+      const request = route.request();
+      const options = { method: "POST", headers: { Authorization: `Bearer ${token}` }, body: request.postData() };
+      return async () => assert.equal((await fetch(request.url(), options)).status, 200);
+    };
+
+    process.kill(Number(pid), "SIGSTOP");
+    const deliverRelease = await loseVerdict("not executed", "order-2", (route) => route.abort("timedout"));
+    await screenshot(page, "unconfirmed");
+    process.kill(Number(pid), "SIGCONT");
+
+    // The first read overtakes the verdict.
+    await failures.getByText("The record is unchanged so far").waitFor();
+    await checkboxOf(page, "order-5").check();
+    await deliverRelease();
+    await rowOf(page, "order-2").getByText("Released or expired").waitFor();
+    await failures.getByText("the next retry will execute").waitFor();
+    await waitForText(page, "1 of 39 records selected");
+    await screenshot(page, "unconfirmed-released");
+    await expectAccessible(page);
+    await checkboxOf(page, "order-5").uncheck();
+
+    // The row follows its record after the store's error, even if the message has been replaced.
+    const storeError = { status: 503, json: { detail: "the store did not respond" } };
+    const deliverCompletion = await loseVerdict("executed", "order-3", (route) => route.fulfill(storeError));
+    await chooseInToolbar(page, "not executed", "order-40");
+    await confirmVerdict(page);
+    await deliverCompletion();
+    await rowOf(page, "order-3").getByText("Marked as executed by an operator").waitFor();
+    assert.deepEqual(await listedReferences(page), references.slice(0, -1));
+  },
+
+  async messageAboutRecord(browser) {
+    const page = await openQueue(browser, 40, CLIPBOARD);
+    const message = page.locator("#record-error");
+    const missingId = "0".repeat(64);
+
+    await release(page, "order-1");
+    await rowOf(page, "order-1").getByTitle("Show details").click();
+    await message.getByText("The record is gone").waitFor();
+    assert.match(await message.textContent(), /^order-1: /);
+    await screenshot(page, "gone-record");
+
+    await release(page, "order-2");
+    await chooseInToolbar(page, "executed", "order-2");
+    await confirmVerdict(page);
+    await waitForText(page, "order-2: Your verdict was not applied");
+    assert.equal(await message.textContent(), "");
+
+    // This record has no row any more.
+    await page.locator("#failures").getByRole("link").click();
+    await waitForText(page, "order-2: The record is gone");
+
+    for (const search of [() => page.getByLabel("Search").fill("order"), () => pasteColumn(page, ["order-3"])]) {
+      await page.evaluate((id) => (location.hash = `#record/${id}`), missingId);
+      await waitForText(page, `${missingId}: No record has this ID.`);
+      await search();
+      await message.waitFor({ state: "hidden" });
+    }
+  },
+
+  async conflictWithoutRead(browser) {
+    const page = await openQueue(browser, 1);
+    await release(page, "k");
+    const retry = { method: "POST", headers: { Authorization: "Bearer a", "Idempotency-Key": "k" } };
+    assert.equal((await fetch(argument, retry)).status, 502);
+
+    await page.route(/\/records\/\w+$/, (route) => route.abort());
+    await chooseInToolbar(page, "not executed", "k");
+    await confirmVerdict(page);
+
+    await waitForText(page, "Open the record to see whether it still needs a verdict.");
+    assert.equal(await page.locator("#failures code").count(), 0);
+  },
+
+  async frozenApi(browser) {
+    const page = await open(browser);
+    await signIn(page);
+
+    await page.locator(".party.warning[data-key=api]", { hasText: "takes over 2s" }).waitFor();
+    assert.deepEqual(await urgentFindings(page), ["! health-check"]);
+    await screenshot(page, "frozen-api");
+    await expectToFitPhone(page);
+  },
+
+  async shortRetention(browser) {
+    const page = await open(browser);
+    await signIn(page);
+    await listView(page, "All", 2);
+    const dialog = page.locator("#resolve");
+    const expiry = await rowOf(page, "basket").locator("time").last().getAttribute("datetime");
+
+    for (const choose of [chooseInDetails, chooseInToolbar]) {
+      await choose(page, "executed", "basket");
+      await dialog.getByText("For 10 minutes, retries will not reach your API.").waitFor();
+      await dialog.getByText("Such an order is refused too, for 10 minutes after you confirm.").waitFor();
+      const shown = await dialog.getByText("Without a verdict, the record expires at").locator("time").getAttribute("datetime");
+      assert.ok(Math.abs(Date.parse(shown) - Date.parse(expiry)) < 60_000, `${shown} is not ${expiry}`);
+      await screenshot(page, "short-retention");
+      await button(page, "Cancel").click();
+    }
+
+    await chooseInToolbar(page, "executed", "basket", "order-1");
+    await dialog.getByText("For between 10 minutes and 24 hours, retries").waitFor();
+    await dialog.getByText("refused too, for 10 minutes").waitFor();
   },
 
   async keysAfterRefusal(browser) {
@@ -731,6 +927,19 @@ const scenarios = {
       await waitForText(page, "Marked 3 records as not executed.");
       await waitForText(page, `0 of ${total - 3} records`);
     }
+
+    // Escape during the check of the references sends no verdict, and loses no text.
+    await prepareVerdict(page, "executed");
+    await page.getByLabel("Status to replay").fill("201");
+    const resume = await holdRequests(page, /\/records\?/);
+    await press(page, "Enter");
+    await expectFocus(page.getByLabel("Records processed"));
+    await press(page, "Escape");
+    resume();
+    await waitForText(page, "You stopped after 0 of 34 records");
+
+    await chooseInToolbar(page, "executed", "order-7", "order-8");
+    assert.equal(await page.getByLabel("Status to replay").inputValue(), "201");
   },
 
   async refusedResponse(browser) {
@@ -741,6 +950,7 @@ const scenarios = {
     await press(page, "Enter");
 
     await expectFocus(page.locator("#resolve").getByText("A 204 response cannot have a body"));
+    assert.doesNotMatch(await page.locator("#resolve-error").textContent(), /content.type/);
     assert.equal(await page.getByText("unconfirmed").count(), 0);
     await expectAccessible(page);
 
@@ -781,6 +991,18 @@ const scenarios = {
     // The row of `order-2` must not lead to a verdict on another order.
     await expectVerdictsInDetails("order-1", 2);
     await expectVerdictsInDetails("order-2", 0);
+
+    // A new attempt that is found after an unconfirmed verdict does not get the repeated verdict.
+    await page.route(/\/resolve$/, (route) => route.abort(), { times: 1 });
+    await chooseInToolbar(page, "not executed", "order-4");
+    const resume = await holdRequests(page, /\/records\/\w+$/);
+    await confirmVerdict(page);
+    await attemptAgain("order-4", "order-4");
+    resume();
+    await waitForText(page, "The operation has now been attempted again");
+    await chooseInToolbar(page, "not executed", "order-4");
+    await confirmVerdict(page);
+    await waitForText(page, "order-4: Your verdict was not applied");
   },
 
   async inexactPaste(browser) {
@@ -1129,6 +1351,7 @@ const scenarios = {
     for (const [view, count] of [["Unknown", 1], ["Server errors", 1], ["All", 3]]) {
       await listView(page, view, count);
       await expectNoAction(page);
+      assert.doesNotMatch(await page.locator("#records-page").innerText(), /record the result/);
       await page.getByTitle("Show details").first().click();
       await button(page, "Show the response").click();
       await waitForText(page, "Stored response: 50");
@@ -1141,6 +1364,8 @@ const scenarios = {
     await signIn(page);
     await listView(page, "All", 3);
     await waitForText(page, "0 of 2 records");
+    await chooseView(page, "Unknown");
+    await waitForText(page, "then record the result");
   },
 
   async back(browser) {
@@ -1361,8 +1586,8 @@ const scenarios = {
     await screenshot(page, "scanning");
 
     await page.getByTitle("Show details").click();
-    await button(page, "Show the response").click();
-    await page.getByRole("alert").getByText("admin.show_responses").waitFor();
+    await page.locator("#details").waitFor();
+    assert.equal(await button(page, "Show the response").count(), 0, "admin.show_responses is off");
     await press(page, "Escape");
 
     await button(page, "Stop").click();

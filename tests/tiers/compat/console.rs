@@ -527,6 +527,36 @@ fn scan_shows_its_first_matches_and_can_be_stopped() {
 }
 
 #[test]
+fn exact_match_is_the_first_row_among_thousands_of_partial_ones() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream)
+        .defaults("reference = ['key', 'json:/order_id']")
+        .start();
+    for number in 1..=4000_u128 {
+        // The product has digits that look random, as those of a UUID do.
+        let key = number.wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835);
+        let request = payment(&format!("{key:032x}"), &number.to_string());
+        proxy.send(&request).assert_executed(201);
+    }
+
+    browse("exactMatches", &proxy, "");
+}
+
+#[test]
+fn search_with_over_a_thousand_exact_matches_can_be_continued() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream)
+        .defaults("reference = ['json:/order_id']")
+        .start();
+    for number in 0..1200 {
+        let request = payment(&format!("k{number}"), "shared");
+        proxy.send(&request).assert_executed(201);
+    }
+
+    browse("manyExactMatches", &proxy, "");
+}
+
+#[test]
 fn second_operator_cannot_overwrite_a_verdict() {
     let (upstream, redis) = (Upstream::payments(), RedisServer::start());
     let proxy = builder(&upstream, &redis).start();
@@ -625,6 +655,22 @@ fn overview_shows_a_duplicate_and_an_unreachable_api_and_instance() {
     }
 
     browse("unreachable", &proxy, "");
+}
+
+#[test]
+fn overview_shows_an_api_that_hangs_while_no_request_arrives() {
+    let (upstream, latch) = (Upstream::payments(), Latch::new());
+    let proxy = Proxy::builder(&upstream)
+        .set("upstream", "health_uri = '/health'")
+        .start();
+    upstream.wait_requests(1);
+    upstream.set_script(Script::on_request({
+        let latch = latch.clone();
+        move |_| latch.wait()
+    }));
+
+    browse("frozenApi", &proxy, "");
+    latch.open();
 }
 
 #[test]

@@ -120,9 +120,9 @@ fn record_that_was_attempted_again_stays_listed_in_every_view() {
 
         browse("laterAttempt", &proxy, &format!("{view}/{}", proxy.port()));
 
-        // The scenario has attempted two orders again, and has released a third for good.
+        // The scenario has attempted three orders again, and has released another for good.
         assert_eq!(list_all(&proxy, "limit=100").len(), 39, "{view}");
-        assert_eq!(upstream.executions_total(), 2, "{view}");
+        assert_eq!(upstream.executions_total(), 3, "{view}");
     }
 }
 
@@ -140,4 +140,83 @@ fn pasted_short_id_other_case_or_error_page_reference_finds_the_record() {
     browse("inexactPaste", &proxy, &proxy.send(&browser).text());
 
     assert_eq!(upstream.executions_total(), 4);
+}
+
+#[test]
+fn entered_response_outlasts_a_failure_and_a_sign_in_for_its_own_record_only() {
+    let upstream = Upstream::payments();
+    // Without a reference, no check precedes the verdict, so it is the verdict itself that fails.
+    let proxy = Proxy::builder(&upstream).start();
+    let (first, second) = (Req::pay("first"), Req::pay("second"));
+    make_unknown(&proxy, &upstream, &first);
+    make_unknown(&proxy, &upstream, &second);
+
+    browse("keptDraft", &proxy, "");
+
+    assert_eq!(proxy.send(&first).assert_replayed(201).json()["id"], 7);
+    proxy
+        .send(&second)
+        .assert_problem(409, "outcome-unknown", "unknown");
+    assert_eq!(upstream.executions_total(), 2);
+}
+
+#[test]
+fn row_follows_its_record_after_an_unconfirmed_verdict_in_every_view() {
+    for (view, status) in VIEWS {
+        let (upstream, redis) = (Upstream::payments(), RedisServer::start());
+        let proxy = proxy_with_forty_records(&upstream, &redis, status);
+        let pid = proxy.status_field("Pid");
+
+        browse("unconfirmedVerdict", &proxy, &format!("{view}/{pid}"));
+
+        for order in ["order-2", "order-3", "order-5"] {
+            proxy.send(&payment(order, order));
+        }
+        assert_eq!(upstream.executions("order-2"), 1, "{view}");
+        assert_eq!(upstream.executions_total(), 1, "{view}");
+    }
+}
+
+#[test]
+fn message_about_a_record_names_it_and_goes_with_the_next_action() {
+    let (upstream, redis) = (Upstream::payments(), RedisServer::start());
+    let proxy = proxy_with_forty_records(&upstream, &redis, 502);
+
+    browse("messageAboutRecord", &proxy, "");
+}
+
+#[test]
+fn conflict_names_no_member_of_the_request_even_if_the_record_cannot_be_read() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        exchange.respond(502, &[], b"");
+    }));
+    let proxy = Proxy::builder(&upstream)
+        .defaults("reference = ['key']")
+        .start();
+    let host = proxy.address().tcp().to_string();
+    proxy
+        .send(&Req::new("POST", "/pay").host(&host).auth("a").key("k"))
+        .assert_marked(502, "unknown");
+
+    browse("conflictWithoutRead", &proxy, &format!("http://{host}/pay"));
+
+    assert_eq!(list_all(&proxy, "state=unknown").len(), 1);
+}
+
+#[test]
+fn dialog_says_for_how_long_a_verdict_holds() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        exchange.respond(500, &[], b"");
+    }));
+    let redis = RedisServer::start();
+    let route = "name = 'checkout'\npath = '/checkout'\nreference = ['json:/order_id']\n\
+        key = { sources = ['request-hash'], window = '10m' }";
+    let proxy = builder(&upstream, &redis).route(route).start();
+    let form = Req::post("/checkout").auth("a");
+    proxy
+        .send(&form.body(r#"{"order_id": "basket"}"#))
+        .assert_executed(500);
+    proxy.send(&payment("k", "order-1")).assert_executed(500);
+
+    browse("shortRetention", &proxy, "");
 }
