@@ -63,7 +63,7 @@ pub(super) struct Args {
     data: Option<String>,
 
     /// Also send the route's probe for this request to the upstream, and print its URL, its
-    /// response and what a retry would get. Sends only GET requests and stores nothing. Exits with
+    /// response and what a retry would get. Sends only the probe, and stores nothing. Exits with
     /// 1 if the probe is inconclusive
     #[arg(long)]
     probe: bool,

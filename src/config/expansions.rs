@@ -1,6 +1,9 @@
 //! Finds what `${…}` has put in the ID settings, so that no message prints it.
 
-use oncegate_core::routes::{Expansion, Expansions};
+use oncegate_core::{
+    idempotency::policy::json_template::json_string,
+    routes::{Expansion, Expansions},
+};
 use toml::{Spanned, de::DeValue};
 
 use super::sink::Sink;
@@ -63,6 +66,14 @@ fn collect(name: &str, value: &Spanned<DeValue<'_>>, sink: &Sink, found: &mut Ex
     let is_distinct = |part: &&Expansion| part.expanded.len() >= MIN_DISTINCT_LENGTH;
     let distinct_references = string.references.iter().filter(is_distinct);
     found.texts.extend(distinct_references.cloned());
+
+    // A template is printed as JSON, in which a quote or a backslash has an escape.
+    if name == "probe.body" {
+        found.texts.push(Expansion {
+            written: json_string(&string.whole.written),
+            expanded: json_string(&string.whole.expanded),
+        });
+    }
 
     // A namespace is one word, such as `api`.
     if name != "store.namespace" {

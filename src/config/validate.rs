@@ -13,6 +13,7 @@ mod cors_section;
 mod credentials;
 mod echo;
 mod fields;
+mod fixed_operation;
 mod json_templates;
 mod jwt_section;
 mod key_sources;

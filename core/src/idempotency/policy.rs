@@ -313,7 +313,7 @@ impl ScopeRules {
     }
 
     /// Returns `forward_auth.headers`.
-    pub(crate) fn lookup_headers(&self) -> &[HeaderName] {
+    pub fn lookup_headers(&self) -> &[HeaderName] {
         self.forward_auth.as_ref().map_or(&[], |auth| &auth.headers)
     }
 

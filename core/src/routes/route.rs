@@ -155,9 +155,12 @@ impl Route {
         fields
     }
 
-    /// Returns the fields that the probe has placeholders for.
+    /// Returns the fields that the probe has placeholders for. In a body, `{key}` has the JSON type
+    /// of its field, so such a probe needs those of the key too.
     pub fn probe_fields(&self) -> impl Iterator<Item = &FieldSource> {
         let plan = self.policy.probe().into_iter();
+        let with_body = plan.clone().filter(|plan| plan.body.is_some());
+
         plan.flat_map(|plan| plan.all_placeholders())
             .filter_map(|placeholder| {
                 let Placeholder::Field(field) = placeholder else {
@@ -165,6 +168,7 @@ impl Route {
                 };
                 Some(field)
             })
+            .chain(with_body.flat_map(|_| self.policy.key.fields()))
     }
 
     /// Decides whether a request on this route is protected. With `key.per_path`, the key is then

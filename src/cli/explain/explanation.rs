@@ -235,7 +235,8 @@ impl<'s> Explainer<'s, '_> {
         self.add_request_values(&key);
 
         if policy.scope.forward_auth.is_some() {
-            credentials.upstream = self.assume_lookup(headers)?;
+            let lookup = self.assume_lookup(headers);
+            credentials.upstream = lookup.map_err(|cause| self.unidentified(&key, cause))?;
         }
         let caller = self.identify(&key, &body, &credentials)?;
         let intent = request.cancel.intent(policy, &key, &caller);
@@ -372,7 +373,7 @@ impl<'s> Explainer<'s, '_> {
         body: &BodyCredentials,
         credentials: &VerifiedIdentity,
     ) -> Result<Caller, EarlyEnd> {
-        let (route, head, cancel) = (self.route, self.request.head(), self.request.cancel);
+        let (route, head) = (self.route, self.request.head());
 
         let caller = Caller::identify(
             &route.policy.scope,
@@ -381,14 +382,18 @@ impl<'s> Explainer<'s, '_> {
             body,
             credentials,
         );
-        match caller.map_err(Rejection::from) {
-            Ok(caller) => Ok(caller),
-            Err(cause) if route.forwards_unidentified(&head, cancel, key, &cause) => {
-                let reason = describe_passthrough(PassthroughReason::NoCaller, &route.policy);
-                Err(EarlyEnd::PassedThrough { reason })
-            }
-            Err(cause) => Err(cancel.on_unidentified(cause).into()),
+        caller.map_err(|error| self.unidentified(key, error.into()))
+    }
+
+    /// Returns what happens to the request if its caller cannot be identified.
+    fn unidentified(&self, key: &IdempotencyKey, cause: Rejection) -> EarlyEnd {
+        let (route, cancel) = (self.route, self.request.cancel);
+
+        if route.forwards_unidentified(&self.request.head(), cancel, key, &cause) {
+            let reason = describe_passthrough(PassthroughReason::NoCaller, &route.policy);
+            return EarlyEnd::PassedThrough { reason };
         }
+        cancel.on_unidentified(cause).into()
     }
 
     /// Says that the request is protected, and names the proxy's further conditions, which

@@ -6,7 +6,7 @@ use http::{
 };
 use oncegate_core::idempotency::{
     FieldSource,
-    policy::{AuthorizeRequest, ParseStatusError, StatusPattern, json_template::braced_names},
+    policy::{AuthorizeRequest, ParseStatusError, StatusPattern},
 };
 use schemars::{Schema, json_schema};
 
@@ -100,8 +100,8 @@ fn parse_request(
         return Err(ParseError::new(wrong_method).hint(hint));
     };
 
-    // Every caller would get the ID of the same text. Other braces are GraphQL's, as in `{me{id}}`.
-    if let Some(name) = braced_names(path).find(|name| name.parse::<FieldSource>().is_ok()) {
+    // Every caller would get the ID of the same text.
+    if let Some(name) = field_placeholder(path) {
         let message = format!("`{{{name}}}` is not replaced in this URL");
         let hint = "the request carries the caller's headers; a lookup can also send them in \
                     `forward_auth.body`";
@@ -122,6 +122,28 @@ fn parse_request(
 
     let message = "the request target must be a percent-encoded path starting with `/`";
     Err(invalid(message))
+}
+
+/// Returns the first placeholder for a field in `target`, such as `header:X-Token`. Within other
+/// braces, such text is GraphQL, as in `{user(by:{form:web}){id}}`, unless it is in quotes.
+fn field_placeholder(target: &str) -> Option<&str> {
+    let mut depth = 0_usize;
+
+    for (index, character) in target.char_indices() {
+        if character == '}' {
+            depth = depth.saturating_sub(1);
+        } else if character == '{' {
+            let (before, after) = (&target[..index], &target[index + 1..]);
+            let is_graphql = depth > 0 && !before.ends_with('"') && !before.ends_with("%22");
+            let (name, _) = after.split_once('}')?;
+
+            if !is_graphql && !name.contains('{') && name.parse::<FieldSource>().is_ok() {
+                return Some(name);
+            }
+            depth += 1;
+        }
+    }
+    None
 }
 
 impl FromText for HealthUri {

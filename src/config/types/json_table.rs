@@ -62,12 +62,11 @@ pub(in crate::config) fn check(value: &Spanned<DeValue<'_>>, path: &str, sink: &
                 check(element, path, sink);
             }
         }
-        // The store keeps this setting in clear, and caller tags depend on it.
         DeValue::String(_)
             if path.ends_with("forward_auth.body") && sink.expanded.contains_key(&span) =>
         {
             let message = "`forward_auth.body` cannot contain `${…}`";
-            let hint = "write the value itself, or put a secret in the query of \
+            let hint = "the store keeps this setting in clear; put a secret in the query of \
                         `forward_auth.request`";
             sink.reject(span, message).hint(hint);
         }

@@ -6,9 +6,8 @@ use std::sync::Arc;
 use oncegate_core::idempotency::{
     FieldSource,
     policy::{
-        Mode, Policy,
-        condition::Condition,
-        json_template::{JsonTemplate, Slot, TemplateError},
+        Policy,
+        json_template::{JsonTemplate, TemplateError},
         probe_plan::Placeholder,
     },
 };
@@ -18,9 +17,6 @@ use crate::{
     config::{file::Rules, sink::Sink, types::json_table::JsonTable, value::Located},
     proxy::protect::auth_request,
 };
-
-/// The members that name the operation in GraphQL, in JSON-RPC and for Parse Server.
-const OPERATION_MEMBERS: [&str; 4] = ["/query", "/operationName", "/method", "/_method"];
 
 /// Returns `None` after an error has been reported. `is_parameter` accepts the names of the
 /// setting's own placeholders.
@@ -68,10 +64,7 @@ fn warn_of_unknown_names(
         warn_of_unknown_names(part, template, table, sink);
     }
 
-    let is_word = |name: &str| {
-        name.bytes()
-            .all(|byte| byte.is_ascii_lowercase() || byte == b'_')
-    };
+    let is_word = |name: &str| !name.contains([' ', '\n', '"', '(', '{', '}']);
     if let Some(text) = value.as_str()
         && let Some(name) = text
             .strip_prefix('{')
@@ -128,64 +121,25 @@ pub(super) fn resolve_probe_response(table: &JsonTable, sink: &mut Sink) -> Opti
     Some(template)
 }
 
-/// Checks the bodies that oncegate sends for `policy`, which was built from `rules`. `when` has the
-/// conditions of its route.
-pub(super) fn check_requests(rules: &Rules, when: &[Condition], policy: &Policy, sink: &mut Sink) {
-    if policy.mode == Mode::Off {
-        return;
-    }
-
+/// Checks the placeholders of the lookup of `policy`, which was built from `rules`.
+pub(super) fn check_lookup(rules: &Rules, policy: &Policy, sink: &mut Sink) {
     let lookup = policy.scope.forward_auth.as_ref();
-    if let Some(template) = lookup.and_then(|auth| auth.body.as_ref()) {
-        let table = &rules.forward_auth.body;
-        let is_carried = |placeholder: &Placeholder| {
-            matches!(placeholder, Placeholder::Field(FieldSource::Header(name))
-                if auth_request::carries(policy, name))
-        };
-        let allowed = "`forward_auth.body` takes only `{header:NAME}`, for a header that the lookup \
-                       carries; list it in `forward_auth.headers`, and a field of the body in \
-                       `caller_headers.from_body` too";
-        restrict(template, table, is_carried, allowed, sink);
-        check_operation_is_fixed(template, table, when, policy, sink);
-    }
-
-    if let Some(template) = policy.probe().and_then(|plan| plan.body.as_ref()) {
-        check_operation_is_fixed(template, &rules.probe.body, when, policy, sink);
-    }
-}
-
-/// A client who chose the operation could make oncegate repeat a write, even in a background check.
-fn check_operation_is_fixed(
-    template: &JsonTemplate,
-    table: &JsonTable,
-    when: &[Condition],
-    policy: &Policy,
-    sink: &mut Sink,
-) {
-    // `when` may also tell kinds of credential apart, and the request needs the client's.
-    let is_credential = |field: &FieldSource| {
-        let mut credentials = policy.scope.body_fields();
-        credentials.any(|credential| credential.source() == field)
+    let Some(template) = lookup.and_then(|auth| auth.body.as_ref()) else {
+        return;
     };
-    let in_when = when
-        .iter()
-        .map(|condition| &condition.field)
-        .filter(|field| matches!(field, FieldSource::Json(_)) && !is_credential(field))
-        .map(FieldSource::name);
-    let selecting = Vec::from_iter(in_when.chain(OPERATION_MEMBERS));
 
-    for Slot { name, pointer, .. } in template.slots() {
-        // Go's and ASP.NET's parsers ignore the case of a member's name.
-        if selecting
-            .iter()
-            .any(|other| other.eq_ignore_ascii_case(pointer))
-        {
-            let message = format!(
-                "`{{{name}}}` at `{pointer}` would let a client choose what this request does"
-            );
-            let hint = "write the name or the query of a read there, and pass the client's values \
-                        in other members";
-            sink.error(table.0.span.clone(), message).hint(hint);
-        }
-    }
+    let is_carried = |placeholder: &Placeholder| {
+        matches!(placeholder, Placeholder::Field(FieldSource::Header(name))
+            if auth_request::carries(policy, name))
+    };
+    let allowed = "`forward_auth.body` takes only `{header:NAME}`, for a header that the lookup \
+                   carries; list it in `forward_auth.headers`, and a field of the body in \
+                   `caller_headers.from_body` too";
+    restrict(
+        template,
+        &rules.forward_auth.body,
+        is_carried,
+        allowed,
+        sink,
+    );
 }

@@ -18,8 +18,8 @@ use oncegate_core::{
 };
 
 use super::{
-    Credentials, body_credentials, conditions, distinct_values, echo, json_templates, key_sources,
-    outcome, probe, reference, route_rules, scope, values,
+    Credentials, body_credentials, conditions, distinct_values, echo, fixed_operation,
+    json_templates, key_sources, outcome, probe, reference, route_rules, scope, values,
 };
 use crate::config::{
     file::{ConfigFile, Rules},
@@ -44,7 +44,7 @@ pub(super) fn resolve_defaults(
 ) -> Route {
     let no_path = None;
     let policy = resolve_policy(&file.defaults, no_path, file, credentials, sink);
-    json_templates::check_requests(&file.defaults, &[], &policy, sink);
+    fixed_operation::check(&file.defaults, &[], &policy, sink);
 
     Route {
         name: RouteName::from(RouteName::DEFAULTS),
@@ -99,7 +99,7 @@ pub(super) fn resolve(
             ignore_case: selector.ignore_case.value,
             when: distinct_values(&selector.when),
         };
-        json_templates::check_requests(&rules, &matcher.when, &policy, sink);
+        fixed_operation::check(&rules, &matcher.when, &policy, sink);
 
         let own_fields = own_fields(&section.rules, &file.defaults, &policy);
         routes.push(Arc::new(Route {
@@ -215,6 +215,7 @@ fn resolve_policy(
     };
 
     echo::check(rules, &policy, sink);
+    json_templates::check_lookup(rules, &policy, sink);
     body_credentials::check(rules, &policy, sink);
     policy
 }

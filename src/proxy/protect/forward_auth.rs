@@ -8,14 +8,14 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Request, StatusCode, header, request::Parts, response};
 use oncegate_core::{
     idempotency::{
-        FieldSource, IdentityFailure, Message, Rejection,
+        CancelHeader, FieldSource, IdentityFailure, Message, Rejection,
         identity::{
             caller::{self, UpstreamIdentity},
             digest::Digest,
         },
         policy::{ForwardAuth, Policy, condition::Condition, response_conditions::ResponseFields},
     },
-    routes::Route,
+    routes::{Route, canonical},
 };
 use parking_lot::Mutex;
 
@@ -133,7 +133,7 @@ pub(super) async fn look_up(
         Ok(identity) => identity,
         Err(error) => {
             let status = response.head.status;
-            let lookup = without_identity(route, settings, response);
+            let lookup = without_identity(context, route, settings, response);
             return lookup.ok_or_else(|| unavailable(IdentityFailure::NoId(status), error));
         }
     };
@@ -152,6 +152,7 @@ pub(super) async fn look_up(
 
 /// Interprets a `response` that has no ID. Returns `None` if it does not refuse the caller either.
 fn without_identity(
+    context: &RequestContext,
     route: &Route,
     settings: &ForwardAuth,
     response: AuthResponse,
@@ -171,6 +172,17 @@ fn without_identity(
 
     // A mistake in the template may get the same error as an expired session.
     let condition = refusal_in_body(&route.policy, &response.head, &response.body)?;
+    let cause = cause_for("matched outcome.release_if");
+
+    // Only a client of the lookup's own URL expects an error inside a 200. Any other would take it
+    // for a success, and a client that cancels for the result of an execution.
+    let has_same_path =
+        canonical(context.inbound.parts.uri.path()) == canonical(settings.request.target.path());
+    if !has_same_path || context.cancel != CancelHeader::Absent {
+        let logged_out = response.into_logged_out(&route.name, &settings.request, cause);
+        return Some(Lookup::LoggedOut(logged_out));
+    }
+
     if WARNINGS.allow() {
         tracing::warn!(
             route = %route.name, endpoint = %settings.request, %condition,
@@ -178,7 +190,6 @@ fn without_identity(
              forward_auth.body (logged once per minute)"
         );
     }
-    let cause = cause_for("matched outcome.release_if");
     Some(Lookup::Denied(Box::new(response), cause))
 }
 

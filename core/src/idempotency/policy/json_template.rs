@@ -48,7 +48,7 @@ pub enum TemplateError {
 }
 
 /// Returns each text in `text` that is between braces, and has none itself.
-pub fn braced_names(text: &str) -> impl Iterator<Item = &str> {
+fn braced_names(text: &str) -> impl Iterator<Item = &str> {
     let after_openings = text.split('{').skip(1);
     after_openings.filter_map(|rest| Some(rest.split_once('}')?.0))
 }
@@ -191,7 +191,9 @@ impl Writer<'_> {
             return Err(TemplateError::NotWhole(name.to_owned()));
         }
 
-        self.text.push_str(&json_string(text));
+        // TOML keeps the file's line endings in a long string, and they must not change a caller tag.
+        self.text
+            .push_str(&json_string(&text.replace("\r\n", "\n")));
         Ok(())
     }
 
@@ -231,6 +233,11 @@ mod tests {
             template.to_string(),
             r#"{"a":{"é\"":"{key}"},"b":[1,2.5,true]}"#
         );
+    }
+
+    #[test]
+    fn line_endings_do_not_count() {
+        assert_eq!(parse(&json!({"a": "b\r\nc"})), parse(&json!({"a": "b\nc"})));
     }
 
     #[test]

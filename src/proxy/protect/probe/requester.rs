@@ -6,7 +6,7 @@ use http::{
 };
 use oncegate_core::{
     idempotency::{
-        NotStored, Overload, ProbePlan, StoredBody, WallMillis,
+        FieldSource, NotStored, Overload, ProbePlan, StoredBody, WallMillis,
         identity::header_names::{Kind, Name, selects_operation},
         message::request::filter_headers,
         policy::{
@@ -51,6 +51,12 @@ fn selects_data(policy: &Policy, name: &HeaderName) -> bool {
     let is_withheld_key = !policy.key.forward && policy.key.headers().any(|key| key == name);
 
     policy.fingerprint.headers.contains(name) && !describes_body && !changes_get && !is_withheld_key
+}
+
+/// Returns whether the route's `when` tests the header `name`, which may then name the operation.
+fn selects_route(route: &Route, name: &HeaderName) -> bool {
+    let mut conditions = route.matcher.when.iter();
+    conditions.any(|one| matches!(&one.field, FieldSource::Header(own) if own == name))
 }
 
 pub(super) struct Requester<'a> {
@@ -152,8 +158,10 @@ impl Requester<'_> {
 
         // Without its CSRF token, a session can count as anonymous, and the probe would then find
         // nothing.
-        let is_needed =
-            |name: &HeaderName| Name::new(name).is(Kind::Csrf) || selects_data(policy, name);
+        let is_needed = |name: &HeaderName| {
+            let may_repeat_write = request.body.is_some() && selects_route(self.route, name);
+            Name::new(name).is(Kind::Csrf) || (selects_data(policy, name) && !may_repeat_write)
+        };
         head.headers
             .extend(filter_headers(&self.head.headers, is_needed));
 

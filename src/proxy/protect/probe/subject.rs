@@ -102,6 +102,18 @@ impl Subject {
             }
         }
 
+        let mut key_values = route
+            .policy
+            .key
+            .fields()
+            .filter_map(|field| fields.get(field));
+        if key_values
+            .find(|value| value.text == key.as_str())
+            .is_some_and(|value| value.is_literal)
+        {
+            literals.insert(Placeholder::Key);
+        }
+
         Self {
             values,
             literals,

@@ -178,6 +178,23 @@ fn refusal_inside_a_200_reaches_the_client_with_its_own_id() {
 }
 
 #[test]
+fn client_that_reads_the_status_gets_no_refusal_inside_a_200() {
+    let api = api();
+    let proxy = builder(&api).start();
+
+    let at_other_path = Req::post("/payments")
+        .key("k1")
+        .body(r#"{"auth": "expired"}"#);
+    let cancellation = pay("expired", 1).header("Idempotency-Cancel", "true");
+    for request in [at_other_path, cancellation] {
+        proxy
+            .send(&request)
+            .assert_problem(401, "caller-unknown", "not-executed");
+    }
+    assert_eq!(api.executions_total(), 0);
+}
+
+#[test]
 fn refusal_has_the_id_even_if_the_credential_is_a_header() {
     let api = api();
     let proxy = builder(&api)
@@ -312,6 +329,19 @@ fn unsafe_or_incomplete_lookup_is_refused() {
         let config = builder(&api).route(&format!("name = 'a'\npath = '/a'\n{settings}"));
         let text = run(&config, &["check"]);
         assert!(text.contains(expected), "{settings}: {text}");
+    }
+
+    for (query, is_refused) in [
+        ("{user(by:{form:web}){header:id}}", false),
+        ("{user(token:%22{header:Authorization}%22){id}}", true),
+    ] {
+        let config =
+            Proxy::builder(&api).defaults(&format!("replay.authorize = 'GET /g?q={query}'"));
+        assert_eq!(
+            run(&config, &["check"]).contains("is not replaced"),
+            is_refused,
+            "{query}"
+        );
     }
 
     let without_body = Proxy::builder(&api)

@@ -182,18 +182,90 @@ fn retry_executes_if_the_search_finds_nothing() {
 #[test]
 fn control_sends_a_decoy_of_the_same_type() {
     let api = api();
-    let body = "probe.body = { action = 'find', name = '{json:/params/name}' }";
-    let proxy = builder(&api, &[body, "key.sources = ['json:/params/name']"]).start();
 
-    let request = create("unused", 1, &json!({"name": 42}));
+    for (name, placeholder) in [(42, "{json:/params/name}"), (43, "{key}")] {
+        let body = format!("probe.body = {{ action = 'find', name = '{placeholder}' }}");
+        let proxy = builder(&api, &[&body, "key.sources = ['json:/params/name']"]).start();
+
+        let request = create("unused", 1, &json!({"name": name}));
+        lose_response(&proxy, &request);
+        proxy.send(&request).assert_replayed(200);
+
+        let control: Value = serde_json::from_slice(&api.last_request().body.bytes).unwrap();
+        assert!(
+            control["name"].as_u64().is_some_and(|decoy| decoy != name),
+            "{control}"
+        );
+    }
+    assert_eq!(api.executions_total(), 2);
+}
+
+#[test]
+fn probe_lacks_the_header_that_selects_its_route() {
+    let api = api();
+    let route = ROUTE.replace("json:/action=create", "header:X-Action=create");
+    let proxy = Proxy::builder(&api)
+        .route(&format!(
+            "{route}{BODY}\nfingerprint.headers = ['X-Sandbox']"
+        ))
+        .start();
+
+    let request = create("k", 1, &json!({"name": "a"}))
+        .header("X-Action", "create")
+        .header("X-Sandbox", "1");
     lose_response(&proxy, &request);
     proxy.send(&request).assert_replayed(200);
 
-    let control: Value = serde_json::from_slice(&api.last_request().body.bytes).unwrap();
-    assert!(
-        control["name"].as_u64().is_some_and(|name| name != 42),
-        "{control}"
+    let probe = api.last_request();
+    assert_eq!(
+        (probe.header("x-action"), probe.header("x-sandbox")),
+        (None, Some("1"))
     );
+}
+
+#[test]
+fn client_cannot_choose_the_operation_in_the_url_or_another_field() {
+    let api = api();
+
+    for (when, path, body, is_refused) in [
+        ("query:op=create", "/rpc?do={query:op}", "a = 1", true),
+        ("query:op=create", "/rpc?op={stamp}", "a = 1", true),
+        ("form:op=create", "/rpc", "do = '{form:op}'", true),
+        ("form:op=create", "/rpc", "op = '{form:name}'", true),
+        ("json:/a", "/rpc?query={json:/query}", "b = 1", true),
+        ("json:/a", "/rpc/{shop}", "b = 1", true),
+        (
+            "json:/a",
+            "/rpc",
+            "extensions.persistedQuery.sha256Hash = '{json:/h}'",
+            true,
+        ),
+        (
+            "json:/a",
+            "/{shop}/rpc?find={json:/a}",
+            "b = '{json:/a}'",
+            false,
+        ),
+    ] {
+        let route = ROUTE
+            .replace("json:/action=create", when)
+            .replace(r#"probe.path = "/rpc""#, &format!("probe.path = '{path}'"))
+            .replace(r#"replay.echo = "json:/id""#, "");
+        let config = Proxy::builder(&api).route(&format!("{route}probe.body = {{ {body} }}"));
+        config.write();
+
+        let output = run_cli_in(config.dir(), &["check"]);
+        let outcome = (
+            output.code != 0,
+            output.stderr.contains("would let a client choose"),
+        );
+        assert_eq!(
+            outcome,
+            (is_refused, is_refused),
+            "{path} {body}: {}",
+            output.stderr
+        );
+    }
 }
 
 #[test]
@@ -202,7 +274,7 @@ fn explain_shows_the_body_without_secrets() {
     let body = "probe.body = { action = 'find', token = '{json:/token}', app = '${file:app}' }";
     let config = builder(&api, &[body]);
     config.write();
-    std::fs::write(config.dir().join("app"), "canary-of-app").unwrap();
+    std::fs::write(config.dir().join("app"), r#"canary"of\app"#).unwrap();
 
     let data = r#"{"action": "create", "token": "canary\"1", "params": {}}"#;
     let headers = ["-H", "Idempotency-Key: k", "-H", "Authorization: Bearer a"];
