@@ -256,23 +256,35 @@ fn matcher_of(route: &Route, analysis: &Analysis<'_>) -> Values {
 
 /// What is computed once for a table, because each of its routes can overlap all others.
 struct Analysis<'t> {
-    overlaps: Overlaps<'t>,
-    /// For each route's index, the index of the first route with the same rules.
-    first_with_rules: BTreeMap<usize, usize>,
+    /// For each route's index, the number of its *group*: the routes with the same rules.
+    groups: BTreeMap<usize, usize>,
+    largest_group: usize,
+    all: Overlaps<'t>,
+    /// Most routes are in the largest group, and need to be compared only with these.
+    outside_largest_group: Overlaps<'t>,
 }
 
 impl<'t> Analysis<'t> {
     fn new(table: &'t RouteTable) -> Self {
-        let mut by_rules = BTreeMap::new();
-        let mut first_with_rules = BTreeMap::new();
+        let mut by_rules: BTreeMap<Values, Vec<&Route>> = BTreeMap::new();
         for route in table.all() {
-            let first = by_rules.entry(rules_of(route)).or_insert(route.index);
-            first_with_rules.insert(route.index, *first);
+            by_rules.entry(rules_of(route)).or_default().push(route);
         }
 
+        let mut groups = BTreeMap::new();
+        for (group, routes) in by_rules.values().enumerate() {
+            groups.extend(routes.iter().map(|route| (route.index, group)));
+        }
+
+        let sizes = by_rules.values().map(Vec::len).enumerate();
+        let (largest_group, _) = sizes.max_by_key(|&(_, size)| size).unwrap_or_default();
+        let is_outside = |route: &&Route| groups[&route.index] != largest_group;
+
         Self {
-            overlaps: Overlaps::new(table.all()),
-            first_with_rules,
+            all: Overlaps::new(table.all()),
+            outside_largest_group: Overlaps::new(table.all().filter(is_outside)),
+            groups,
+            largest_group,
         }
     }
 
@@ -281,13 +293,17 @@ impl<'t> Analysis<'t> {
     ///
     /// A [keyless route](super::keyless) is left out, because it takes no request that has an ID.
     fn overlapping_routes(&self, route: &Route) -> BTreeSet<String> {
-        let rules = |route: &Route| self.first_with_rules[&route.index];
-        let own_rules = rules(route);
+        let group = self.groups[&route.index];
+        let others = if group == self.largest_group {
+            &self.outside_largest_group
+        } else {
+            &self.all
+        };
 
-        self.overlaps
+        others
             .ahead_of(route)
             .into_iter()
-            .filter(|other| rules(other) != own_rules && !other.is_keyless())
+            .filter(|other| self.groups[&other.index] != group && !other.is_keyless())
             .map(describe_requests)
             .collect()
     }

@@ -23,9 +23,14 @@ impl RouteTable {
     pub fn lost_protection<'t>(&'t self, old: &'t Self) -> Vec<LostProtection<'t>> {
         let (before, after) = (Overlaps::new(old.all()), Overlaps::new(self.all()));
 
+        // A route that enforces protects each request that it gets. Only `[defaults]` also gets the
+        // methods that it does not list.
+        let may_not_protect = |route: &&Route| !route.is_enforcing() || route.template().is_none();
+        let unprotected = Overlaps::new(self.all().filter(may_not_protect));
+
         let mut losses = Vec::new();
         for from in old.enforcing() {
-            for to in after.overlapping(&from.matcher) {
+            for to in unprotected.overlapping(&from.matcher) {
                 // A request without a key had no protection to lose.
                 if to.possible_key_sources(from).is_empty() {
                     continue;
