@@ -2,6 +2,7 @@
 
 mod fields;
 mod history;
+mod ignore;
 mod relay;
 
 use std::{
@@ -14,7 +15,6 @@ use std::{
     time::Duration,
 };
 
-use oncegate_core::routes::PathTemplate;
 use rustix::process::{Pid, kill_process, kill_process_group};
 use tokio::{
     net::TcpListener,
@@ -66,9 +66,10 @@ pub(super) struct Args {
     /// IP address and port to listen on, in plain HTTP. Port 0 selects a free one
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:0")]
     listen: SocketAddr,
-    /// Do not judge requests to this path, which has the syntax of a route's path (repeatable)
-    #[arg(long, value_name = "PATH", value_parser = PathTemplate::parse)]
-    ignore: Vec<PathTemplate>,
+    /// Do not judge the requests that are safe to repeat, such as a login. Name them by a route's
+    /// path, or by a condition as in `when`, such as json:/method=login (repeatable)
+    #[arg(long, value_name = "PATH|CONDITION", value_parser = ignore::Rule::parse)]
+    ignore: Vec<ignore::Rule>,
     /// Send the client's Host header instead of the target's
     #[arg(long)]
     keep_host: bool,
@@ -127,7 +128,8 @@ impl Args {
         }
 
         let history = relay.history.lock();
-        output::print(&format!("\n{}\n", history.answers()));
+        let ignored = relay.ignored.summary();
+        output::print(&format!("\n{}{ignored}\n", history.answers()));
 
         let mut failures = history.failures(self.fault, self.operations, relay.running.len());
         failures.extend(command_end.failure(self.fault));

@@ -22,8 +22,8 @@ pub(super) enum Fault {
     Unknown,
 }
 
-/// A request that the drill judges: its method is not GET, HEAD or OPTIONS, and its path is not
-/// ignored.
+/// A request that the drill judges: its method is not GET, HEAD or OPTIONS, and no `--ignore`
+/// matches it.
 pub(super) struct Write {
     /// The method and the canonical path, such as `POST /payments`.
     pub(super) endpoint: String,
@@ -91,7 +91,8 @@ impl ObservedResponse {
             matches!(status, 200..=299 | 302 | 303) || (is_stored && matches!(status, 307 | 308));
         let success = match mark {
             _ if !is_success => None,
-            Some("released" | "unknown") => None,
+            // A lookup can refuse a request inside a 200.
+            Some("released" | "unknown" | "not-executed") => None,
             Some("executed") => Some(Success::Executed),
             Some("replayed") => Some(Success::Replayed),
             Some(_) | None => Some(Success::NoRecord),
@@ -192,9 +193,10 @@ impl History {
                 name: "no-record",
                 findings: no_record.collect(),
                 causes: "no key, or a key under another name; no route for this method and path; \
-                         shadow mode; a store outage; a request that goes around oncegate",
-                next_step: "run `oncegate explain` with this request, or pass --ignore PATH if it \
-                            is safe to repeat",
+                         shadow mode; a store outage; a request that goes around oncegate; a \
+                         login or a read",
+                next_step: "run `oncegate explain` with this request; only if it is safe to \
+                            repeat, name it as in --ignore /login or --ignore json:/method=login",
             },
             Failure {
                 name: "not-replayed",
@@ -364,6 +366,7 @@ mod tests {
             (200, "unrecorded", Some(Success::NoRecord)),
             (200, "unprotected", Some(Success::NoRecord)),
             (200, "unknown", None),
+            (200, "not-executed", None),
             (302, "released", None),
             (301, "executed", None),
             (307, "executed", Some(Success::Executed)),

@@ -21,7 +21,7 @@ use hyper_util::{
     client::legacy::{Client, connect::HttpConnector},
     rt::{TokioExecutor, TokioIo},
 };
-use oncegate_core::routes::{PathTemplate, canonical};
+use oncegate_core::routes::canonical;
 use parking_lot::Mutex;
 use tokio::{
     io::AsyncWriteExt,
@@ -33,6 +33,7 @@ use super::{
     Args,
     fields::Fields,
     history::{Fault, History, ObservedResponse, Success, Write},
+    ignore::Ignored,
 };
 use crate::{
     app::simulated,
@@ -47,7 +48,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(20);
 pub(super) struct Relay {
     target: Target,
     keep_host: bool,
-    ignore: Vec<PathTemplate>,
+    pub(super) ignored: Ignored,
     fault: Fault,
     max_executions: usize,
     client: Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
@@ -78,7 +79,7 @@ impl Relay {
         Ok(Self {
             target: args.target.clone(),
             keep_host: args.keep_host,
-            ignore: args.ignore.clone(),
+            ignored: Ignored::new(&args.ignore),
             fault: args.fault,
             max_executions: args.operations.saturating_mul(2),
             client,
@@ -156,12 +157,11 @@ impl Relay {
             }
         };
 
-        let path = request.uri().path();
-        if matches!(
-            *request.method(),
-            Method::GET | Method::HEAD | Method::OPTIONS
-        ) || self.ignore.iter().any(|ignored| ignored.matches_path(path))
-        {
+        let is_judged = match *request.method() {
+            Method::GET | Method::HEAD | Method::OPTIONS => false,
+            _ => !self.ignored.take(&request),
+        };
+        if !is_judged {
             return Ok(self
                 .forward(request, address)
                 .await

@@ -56,7 +56,11 @@ impl Condition {
         }
     }
 
-    pub(crate) fn holds(&self, message: &Message<'_>) -> Result<bool, ExtractError> {
+    /// Tests this condition alone on `message`.
+    ///
+    /// # Errors
+    /// Fails if the field cannot be read.
+    pub fn holds(&self, message: &Message<'_>) -> Result<bool, ExtractError> {
         // A pattern can describe a body that is blank or is not UTF-8, which no value can.
         if let (FieldSource::Body, Some(pattern)) = (&self.field, self.pattern()) {
             return Ok(pattern.matches(message.trimmed_body()?) != self.is_negated());

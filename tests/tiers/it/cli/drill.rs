@@ -337,6 +337,95 @@ fn wrong_setups_fail_and_correct_ones_pass() {
     }
 }
 
+/// Returns a request to an API that has one URL.
+fn call(body: &str) -> Req {
+    Req::post("/rpc").auth("a").body(body)
+}
+
+/// Protects only the calls of `/rpc` that meet the condition `when`.
+fn start_rpc_proxy(upstream: &Upstream, when: &str) -> Proxy {
+    let route = format!("name = 'pay'\npath = '/rpc'\nmode = 'enforce'\nwhen = ['{when}']");
+    let config = Proxy::builder(upstream).defaults("mode = 'off'");
+    config.route(&route).start()
+}
+
+#[test]
+fn login_and_reads_on_the_path_of_the_write_can_be_ignored() {
+    for (field, template) in [
+        ("json:/method", r#"{"method":"NAME"}"#),
+        (
+            "xml:/methodCall/methodName",
+            "<methodCall><methodName>NAME</methodName></methodCall>",
+        ),
+    ] {
+        let upstream = Upstream::payments();
+        let proxy = start_rpc_proxy(&upstream, &format!("{field}=pay"));
+        let [login, list] = ["login", "list"].map(|name| format!("--ignore={field}={name}"));
+        let mut drill = Drill::start(proxy.address(), 1, &[&login, &list]);
+        let named = |name| call(&template.replace("NAME", name));
+
+        for request in [named("login"), named("list"), named("list").key("read")] {
+            request.send(&drill.address).assert_unmarked(201);
+        }
+        retry(&drill, |_| named("pay").key("k"));
+
+        let output = drill.ctrl_c().expect_failures(&[]);
+        let line = format!("--ignore {field}=list: 2 requests not judged\n");
+        assert!(output.contains(&line), "{output}");
+        assert_eq!(upstream.executions("k"), 1);
+        assert_eq!(upstream.executions_total(), 4);
+    }
+}
+
+#[test]
+fn unprotected_write_fails_beside_ignored_reads() {
+    let upstream = Upstream::payments();
+    let proxy = start_rpc_proxy(&upstream, "json:/method=pay");
+    let pay = || call(r#"{"method":"pay"}"#);
+    let ignore = ["--ignore", "json:/method=list"];
+
+    let unprotected = [
+        pay(),
+        call(r#"{"method":"refund"}"#).key("no-route"),
+        call(r#"{"method":"list","method":"pay"}"#),
+        call(r#"{"method":"pay","method":"list"}"#),
+        call(r#"[{"method":"list"},{"method":"pay"}]"#),
+        call(r#"{"method":"list"}"#).header("Content-Encoding", "gzip"),
+    ];
+    for (number, write) in unprotected.iter().enumerate() {
+        let mut drill = Drill::start(proxy.address(), 1, &ignore);
+
+        attempt(&drill, &call(r#"{"method":"list"}"#));
+        attempt(&drill, write);
+        retry(&drill, |_| pay().key(&number.to_string()));
+
+        let output = drill.ctrl_c().expect_failures(&["no-record"]);
+        assert!(output.contains("list: 1 request not judged"), "{output}");
+    }
+    assert_eq!(upstream.executions_total(), 3 * unprotected.len());
+
+    // A condition that also matches the write leaves nothing to pass.
+    let mut drill = Drill::start(proxy.address(), 1, &["--ignore", "json:/method"]);
+    retry(&drill, |_| pay().key("hidden"));
+    drill.ctrl_c().expect_failures(&["wrong-count"]);
+}
+
+#[test]
+fn ignore_must_name_what_is_safe_to_repeat() {
+    for (rule, error) in [
+        ("!header:Idempotency-Key", "a negated condition"),
+        ("json:/method!=pay", "a negated condition"),
+        ("body=list", "only for responses"),
+        ("login", "neither a path"),
+    ] {
+        let drill = ["drill", "--target=http://127.0.0.1", "--operations=1"];
+        let output = run_cli(&[&drill[..], &["--ignore", rule, "--", "true"]].concat());
+
+        assert_eq!(output.code, 2, "{output:?}");
+        assert!(output.stderr.contains(error), "{output:?}");
+    }
+}
+
 #[test]
 fn new_key_after_the_response_timeout_does_not_pass() {
     let (upstream, latch) = Upstream::with_latch();
@@ -579,6 +668,7 @@ fn answer_that_may_hide_an_execution_is_inconclusive() {
         (answering(500, Some("executed")), INCONCLUSIVE),
         (answering(502, None), INCONCLUSIVE),
         (answering(429, None), &[]),
+        (answering(200, Some("not-executed")), &[]),
         (answering(502, Some("not-executed")), &[]),
         (answering(503, Some("released")), &[]),
         (answering(409, Some("in-progress")), INCONCLUSIVE),
