@@ -81,6 +81,11 @@ pub(super) enum Kind<'a> {
     ChangedHeader(ChangedHeaders),
     ReplayedOtherBody(u64),
     UndecidedRequests(u64),
+    MissedWhen {
+        count: u64,
+        /// The fields of the conditions that were false.
+        fields: BTreeSet<String>,
+    },
     UnprotectedMethod(Vec<String>),
     ReferenceMissing(&'a str, FieldCount),
     StampMissing(&'a str, FieldCount),
@@ -110,6 +115,7 @@ impl Kind<'_> {
             Self::UnparsableRequests(count)
             | Self::SuspectedDuplicates(count)
             | Self::ReplayedOtherBody(count)
+            | Self::MissedWhen { count, .. }
             | Self::UndecidedRequests(count) => (*count > 0).then_some(Note),
             Self::ChangedHeader(changed) => (changed.requests > 0).then_some(Note),
             Self::UnprotectedMethod(methods) => (!methods.is_empty()).then_some(Note),
@@ -230,6 +236,7 @@ impl Instance<'_> {
             Kind::ChangedHeader(counts.changed_headers),
             Kind::ReplayedOtherBody(metrics.count(RouteEvent::ReplayedOtherBody)),
             Kind::UndecidedRequests(metrics.count(RouteEvent::Undecided)),
+            self.missed_when(route),
             Kind::UnprotectedMethod(counts.unprotected_methods.0),
         ]);
 
@@ -252,6 +259,26 @@ impl Instance<'_> {
             kinds.extend(causes.into_iter().map(Kind::ReleasedButExecuted));
         }
         kinds
+    }
+
+    fn missed_when(&self, route: &Route) -> Kind<'static> {
+        let config = self.config;
+        let (mut count, mut fields) = (0, BTreeSet::new());
+
+        for (index, tally) in config.observations(route).missed_when.read(self.now) {
+            // A reload may have corrected the condition.
+            if tally.last_at >= config.loaded_at
+                && let Some(condition) = route.matcher.when.get(index)
+            {
+                count += tally.count();
+
+                // The value may be a secret, and so may whatever `${…}` has put in the field.
+                let text = config.routes.expansions.conceal(&condition.to_string());
+                let field = text.split('=').next().unwrap_or_default();
+                fields.insert(field.trim_end_matches('~').to_owned());
+            }
+        }
+        Kind::MissedWhen { count, fields }
     }
 }
 

@@ -183,6 +183,11 @@ impl Kind<'_> {
                 count,
                 "without a key had a `when` field that could not be read",
             ),
+            Self::MissedWhen { count, fields } => format!(
+                "{} with a key missed this route only by its `when`, at `{}`",
+                pluralize(count, "request"),
+                Vec::from_iter(fields.iter().map(String::as_str)).join("` or `")
+            ),
             Self::UnprotectedMethod(methods) => format!(
                 "requests had a key, but a method that was not protected: {}",
                 methods.join(", ")
@@ -253,6 +258,10 @@ impl Kind<'_> {
             }
             Self::UndecidedRequests(_) => {
                 "these were forwarded unprotected; with a key, an enforcing route would reject them"
+            }
+            Self::MissedWhen { .. } => {
+                "if those were meant for this route, try one with `oncegate explain`; before you \
+                 change `when`, read docs/guides/configuration-changes.md"
             }
             Self::UnprotectedMethod(_) => "if those need protection, add the method to `methods`",
             Self::ReferenceMissing(..) | Self::StampMissing(..) => {
@@ -394,8 +403,8 @@ fn fault_remedy(fault: Fault) -> &'static str {
         }
 
         Fault::Unrouted => {
-            "if those requests need protection, check each route's `path` and `methods`; if paths \
-             have no secrets, `log.path = true` logs them"
+            "if those requests need protection, check each route's `path`, `methods` and `when`; \
+             if paths have no secrets, `log.path = true` logs them"
         }
         Fault::LookupMisconfigured(status) if status.is_success() => {
             "in oncegate's file, correct `forward_auth.identity`; on a route that has records, \

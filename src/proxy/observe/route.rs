@@ -42,6 +42,8 @@ pub(crate) struct RouteObservations {
     pub(crate) evaluations: Counters<Result<(), Cause>>,
     /// What abandoned requests would have got, and the failures of slow responses that began well.
     pub(crate) undelivered: Counters<Answer>,
+    /// The requests with a key that failed only `when`, by the index of the first false condition.
+    pub(crate) missed_when: Counters<usize>,
     duplicate_warnings: LogLimiter<60>,
 }
 

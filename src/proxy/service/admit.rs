@@ -26,6 +26,7 @@ use crate::{
     proxy::{
         access_log::AccessLog,
         body::{self, PeekEnd, Upload},
+        observe::missed_when,
         protect::{operation, parsed_body::ParsedBody},
         request::{RequestContext, request_head},
     },
@@ -101,6 +102,7 @@ pub(super) async fn admit(
 
     let no_body = None;
     let routed = config.routes.admit(&head, no_body);
+    missed_when::record(config, &routed, &head, no_body);
     let mut admitted = Admitted {
         route: Arc::clone(routed.route),
         admission: routed.admission,
@@ -267,6 +269,7 @@ async fn admit_with_body(
         let head = request_head(&inbound);
         let fields = config.routes.read_fields(&head, &body);
         let routed = config.routes.admit(&head, Some(&fields));
+        missed_when::record(&config, &routed, &head, Some(&fields));
 
         let (buffered, parsed) = if let Admission::Protect(key) = &routed.admission {
             let mut parsed = ParsedBody::new(routed.route, &head, key, body.clone(), &fields);

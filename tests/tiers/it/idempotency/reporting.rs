@@ -1,6 +1,7 @@
 //! What `oncegate report` and shadow mode tell an operator.
 
 mod abandoned;
+mod missed_when;
 mod parties;
 mod present;
 mod recent;
