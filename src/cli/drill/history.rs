@@ -248,6 +248,8 @@ impl History {
             let loss = self
                 .successes(Success::Executed)
                 .filter(|(index, loss)| loss.endpoint == replay.endpoint && !paired.contains(index))
+                // An earlier replay is of another operation, such as a login on the same URL.
+                .filter(|(_, loss)| loss.period.start <= replay.period.end)
                 .min_by_key(|(_, loss)| loss.fields.differences(&replay.fields).len());
             if let Some((loss_index, _)) = loss {
                 paired.extend([loss_index, replay_index]);

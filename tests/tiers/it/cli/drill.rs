@@ -411,6 +411,21 @@ fn unprotected_write_fails_beside_ignored_reads() {
 }
 
 #[test]
+fn earlier_replay_on_the_same_path_does_not_count_for_a_loss() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).start();
+    let login = call(r#"{"method":"login"}"#).key("of-an-earlier-run");
+    proxy.send(&login).assert_executed(201);
+    let mut drill = Drill::start(proxy.address(), 1, &["--keep-host"]);
+
+    login.send(&drill.address).assert_replayed(201);
+    assert!(attempt(&drill, &call(r#"{"method":"pay"}"#).key("k")).is_none());
+
+    drill.ctrl_c().expect_failures(&["not-replayed"]);
+    assert_eq!(upstream.executions_total(), 2);
+}
+
+#[test]
 fn ignore_must_name_what_is_safe_to_repeat() {
     for (rule, error) in [
         ("!header:Idempotency-Key", "a negated condition"),
