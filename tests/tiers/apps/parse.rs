@@ -284,7 +284,22 @@ fn logins_queries_and_updates_work_and_a_replay_needs_a_session() {
 
     tools::stdout(node("calls.js").arg(server_url(proxy.address())));
 
-    assert_eq!(server.payments("amount"), ["2", "3", "4"]);
+    assert_eq!(server.payments("amount"), ["2", "3", "4", "6"]);
+}
+
+#[test]
+fn batches_functions_and_jobs_pay_once_and_errors_are_readable() {
+    let server = ParseServer::start();
+    let relay = FaultRelay::start(server.address());
+    let upstream = format!("http://{}", relay.address());
+    let proxy = Proxy::with_printed_file(&upstream, &read_repo_file(EXAMPLE));
+    relay.lose_reply_to(br#""idempotencyKey":"lost""#);
+
+    tools::stdout(node("repeats.js").arg(server_url(proxy.address())));
+
+    let amounts = Vec::from_iter((1..=11).map(|amount| amount.to_string()));
+    assert_eq!(server.payments("amount"), amounts);
+    admin::single_record(&proxy, "state=unknown");
 }
 
 #[test]

@@ -37,7 +37,9 @@ async function main() {
   await Parse.User.logOut();
   await assert.rejects(pay(order), loggedOut);
   await assert.rejects(pay(order, { sessionToken }), loggedOut);
-  await assert.rejects(pay({ amount: 6 }, { useMasterKey: true }), loggedOut);
+
+  // A job has no session, so its probe has only the master key.
+  await pay({ amount: 6 }, { useMasterKey: true });
 
   await Parse.User.logIn("alice", "secret");
   Parse.CoreManager.set("VERSION", "js99.0.0");

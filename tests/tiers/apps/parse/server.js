@@ -1,4 +1,4 @@
-// Runs Parse Server with one class of payments. Usage: node server.js PORT DATABASE_URL.
+// Runs Parse Server with payments and their orders. Usage: node server.js PORT DATABASE_URL.
 
 // Parse Server would create log files in the working directory as soon as it is loaded.
 process.env.PARSE_SERVER_LOGS_FOLDER = "null";
@@ -22,6 +22,12 @@ const payment = {
   classLevelPermissions: { create: users, find: users, get: users, update: users },
 };
 
+const order = {
+  className: "Order",
+  fields: { payment: { type: "Pointer", targetClass: "Payment" } },
+  classLevelPermissions: { create: users },
+};
+
 /** Names the payer, and hides the payment from other users unless it has its own ACL. */
 function cloud(Parse) {
   Parse.Cloud.beforeSave("Payment", ({ object, user, master }) => {
@@ -31,6 +37,15 @@ function cloud(Parse) {
 
     object.set("payer", user.getUsername());
     object.setACL(object.getACL() ?? new Parse.ACL(user));
+  });
+
+  Parse.Cloud.define("price", () => 42);
+  Parse.Cloud.define("charge", async ({ params: { amount, fails } }) => {
+    const { id } = await new Parse.Object("Payment").save({ amount }, { useMasterKey: true });
+    if (fails) {
+      throw new Parse.Error(Parse.Error.OBJECT_NOT_FOUND, "no address for the receipt");
+    }
+    return id;
   });
 }
 
@@ -46,7 +61,7 @@ ParseServer.startApp({
   port: Number(port),
   mountPath: "/parse",
   serverURL: `http://127.0.0.1:${port}/parse`,
-  schema: { definitions: [payment] },
+  schema: { definitions: [payment, order] },
   cloud,
   silent: true,
 });
