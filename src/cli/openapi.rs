@@ -15,7 +15,7 @@ use std::{
 
 use self::{
     augment::Augmented,
-    document::{Document, Server},
+    document::{Document, Server, Syntax},
 };
 use super::{Exit, config_lookup, error::CliError, output};
 use crate::plural::pluralize;
@@ -52,6 +52,7 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     let loaded = config_lookup::load(args.config.as_deref(), "read routes from")?;
     let servers: Vec<Server> = args.server.iter().map(|url| Server::parse(url)).collect();
     let document = Document::read(&args.spec).map_err(CliError::failed)?;
+    check_format(args, &document)?;
 
     let augmented =
         augment::augment(&document, &loaded.settings.routes, &servers).map_err(CliError::failed)?;
@@ -70,6 +71,31 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     }
     output::print_stderr(&summary(&document.name, &augmented));
     Ok(Exit::Ok)
+}
+
+/// Fails if the output would be YAML, although its reader expects JSON.
+fn check_format(args: &Args, document: &Document) -> Result<(), CliError> {
+    let is_named = |file: &Path, wanted: &str| {
+        let extension = file.extension();
+        extension.is_some_and(|extension| extension.eq_ignore_ascii_case(wanted))
+    };
+    let is_named_yaml = |file| is_named(file, "yaml") || is_named(file, "yml");
+    let needs_json = is_named(&args.out, "json");
+    let expects_yaml = is_named_yaml(&args.spec) || is_named_yaml(&args.out);
+
+    let name = &document.name;
+    match &document.syntax {
+        Syntax::InvalidJson(reason) if needs_json || !expects_yaml => {
+            Err(CliError::failed(format!(
+                "{name}: invalid JSON: {reason}\n  hint: correct it, or write YAML with \
+                 --out FILE.yaml"
+            )))
+        }
+        Syntax::Yaml if needs_json => Err(CliError::usage(format!(
+            "{name} is YAML, and so is the output; choose a name that ends in .yaml for --out"
+        ))),
+        Syntax::Json | Syntax::Yaml | Syntax::InvalidJson(_) => Ok(()),
+    }
 }
 
 fn write_file(args: &Args, text: &str) -> Result<(), CliError> {

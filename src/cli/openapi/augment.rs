@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use super::{
     additions::{self, CANCEL_HEADER},
     document::{
-        BUNDLE_HINT, Declaration, Document, Location, OperationNode, Parameter, Server,
+        BUNDLE_HINT, Declaration, Document, Location, OperationNode, Parameter, Server, Syntax,
         names_are_similar,
     },
     edit::{EditError, get_or_insert},
@@ -121,10 +121,9 @@ pub(super) fn augment(
         })?;
     }
 
-    let text = if document.is_json {
-        yaml::to_json(&new_root)
-    } else {
-        yaml::to_yaml(&new_root)
+    let text = match document.syntax {
+        Syntax::Json => yaml::to_json(&new_root),
+        Syntax::Yaml | Syntax::InvalidJson(_) => yaml::to_yaml(&new_root),
     };
     let protected = protection_by_pointer
         .values()

@@ -15,8 +15,31 @@ use crate::cli::input;
 pub(super) struct Document {
     pub(super) name: String,
     pub(super) root: Value,
-    /// Whether the source was JSON rather than YAML.
-    pub(super) is_json: bool,
+    pub(super) syntax: Syntax,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Syntax {
+    Json,
+    Yaml,
+    /// YAML that starts like JSON, with the reason why it is not, such as a trailing comma.
+    InvalidJson(String),
+}
+
+impl Syntax {
+    fn of(source: &str) -> Self {
+        if serde_json::from_str::<serde::de::IgnoredAny>(source).is_ok() {
+            return Self::Json;
+        }
+
+        // Only a parser that keeps the values names a trailing comma.
+        match serde_json::from_str::<Value>(source) {
+            Err(error) if source.trim_start().starts_with('{') => {
+                Self::InvalidJson(error.to_string())
+            }
+            Ok(_) | Err(_) => Self::Yaml,
+        }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -153,11 +176,10 @@ impl Document {
     pub(super) fn parse(name: &str, source: &str) -> Result<Self, String> {
         let source = source.strip_prefix('\u{FEFF}').unwrap_or(source);
         let root = yaml::parse(source).map_err(|error| format!("{name}:{error}"))?;
-        let is_json = serde_json::from_str::<serde::de::IgnoredAny>(source).is_ok();
         let document = Self {
             name: name.to_owned(),
             root,
-            is_json,
+            syntax: Syntax::of(source),
         };
 
         document.check_version()?;

@@ -740,3 +740,30 @@ components:
         assert_eq!(response["summary"], summary, "{version}");
     }
 }
+
+#[test]
+fn yaml_is_not_written_where_json_is_expected() {
+    let in_object = r#"{"openapi": "3.1.0", "paths": {},}"#;
+    let in_array = r#"{"openapi": "3.1.0", "tags": [{"name": "a"},]}"#;
+
+    for (name, document, out, expected) in [
+        ("a.json", in_object, "out.json", "trailing comma at line 1"),
+        ("a.json", in_array, "out.json", "trailing comma at line 1"),
+        ("a.json", in_object, "-", "trailing comma at line 1"),
+        ("a.yaml", "openapi: 3.1.0", "out.json", "a.yaml is YAML"),
+    ] {
+        let workspace = Workspace::new(CONFIG, name, document);
+
+        let args = ["openapi", "--config", "c.toml", name, "-o", out];
+        let output = run_cli_in(workspace.path(), &args);
+
+        assert_ne!(output.code, 0, "{output:?}");
+        assert!(output.stderr.contains(expected), "{output:?}");
+        assert_eq!(output.stdout, "");
+        assert!(!workspace.path().join(out).exists());
+    }
+
+    // YAML allows the comma.
+    Workspace::new(CONFIG, "a.json", in_object).run("a.json", &["-o", "out.yaml"]);
+    Workspace::new(CONFIG, "a.yml", in_object).run("a.yml", &[]);
+}
