@@ -48,9 +48,10 @@ pub(crate) fn observe(error: &io::Error) {
     }
 }
 
-/// Waits until the descriptors next run out, so that the caller can give one up.
-pub(crate) async fn next_exhaustion() {
-    FAILURES.notified().await;
+/// Returns a future that completes once the descriptors have run out after this call, so that the
+/// caller can give one up.
+pub(crate) fn next_exhaustion() -> impl Future<Output = ()> {
+    FAILURES.notified()
 }
 
 /// Returns how long ago the descriptors last ran out, if they ever have.

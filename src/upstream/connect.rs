@@ -13,7 +13,9 @@ use tokio::{
     time::sleep,
 };
 
-use super::{ConnectError, Endpoint, Target, local_ports, socket::Socket};
+use super::{
+    ConnectError, Endpoint, Target, http1::connect_making_room, local_ports, socket::Socket,
+};
 use crate::{sys::limit_unsent_bytes, tls};
 
 /// Connecting to a Unix socket with a full backlog fails immediately instead of waiting, so it is
@@ -80,7 +82,8 @@ async fn connect_tcp(endpoint: &Endpoint) -> Result<TcpStream, ConnectError> {
     };
 
     let connecting =
-        local_ports::connect(address, endpoint.connect_timeout).map_err(ConnectError::from_io);
+        connect_making_room(|| local_ports::connect(address, endpoint.connect_timeout))
+            .map_err(ConnectError::from_io);
     let stream = match &endpoint.name {
         Some(name) => {
             name.connect(address, endpoint.connect_timeout, connecting)
@@ -130,7 +133,7 @@ fn explain_tls_error(error: &io::Error) -> String {
 
 async fn connect_unix(path: &Path) -> Result<UnixStream, ConnectError> {
     loop {
-        match UnixStream::connect(path).await {
+        match connect_making_room(|| UnixStream::connect(path)).await {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 sleep(BACKLOG_RETRY_DELAY).await;
             }

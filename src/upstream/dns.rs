@@ -74,9 +74,7 @@ impl Resolver {
         let mut known = Vec::new();
         let mut named = Vec::new();
         for target in &settings.targets {
-            let endpoint = |address| {
-                Endpoint::new(target, address, settings).succeeding(&old_endpoints, settings)
-            };
+            let endpoint = |address| Endpoint::new(target, address, settings);
             match target {
                 Target::Unix(_) => known.push(endpoint(None)),
                 Target::Tcp { host, port } | Target::Tls { host, port } => {

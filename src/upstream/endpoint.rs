@@ -89,7 +89,7 @@ impl Endpoint {
             host_override,
             http: settings.http,
             tls: settings.tls.clone(),
-            linger: LingerPolicy::new(&pool.address, settings, None),
+            linger: LingerPolicy::new(&pool.address, settings),
             pool,
             http2_protected: Http2Pool::default(),
             http2_unprotected: Http2Pool::default(),
@@ -97,14 +97,6 @@ impl Endpoint {
             passive_health,
             check_requested: Notify::new(),
         }
-    }
-
-    /// Keeps what the endpoint for the same address among `previous` has learned about its server.
-    pub(super) fn succeeding(mut self, previous: &[Arc<Self>], settings: &Settings) -> Self {
-        if let Some(old) = previous.iter().find(|old| ***old == self) {
-            self.linger = LingerPolicy::new(&self.pool.address, settings, old.linger.as_deref());
-        }
-        self
     }
 
     pub(super) fn listed_by(mut self, name: &Arc<HostName>) -> Self {

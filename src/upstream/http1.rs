@@ -38,7 +38,11 @@ use self::{
     pool::Pool,
     tracked_io::WriteTracker,
 };
-pub(super) use self::{connection::Http1Connection, linger::LingerPolicy, uploads::Uploads};
+pub(super) use self::{
+    connection::Http1Connection,
+    linger::{LingerPolicy, connect_making_room},
+    uploads::Uploads,
+};
 use super::{
     ConnectionKind, ConnectionPurpose, IDLE_TIMEOUT, RequestBody, SendError, SendState,
     UpstreamBody,

@@ -12,8 +12,9 @@
 //! [`local_ports`](crate::upstream::local_ports) explains the harm of `Connection: close`.
 
 use std::{
+    collections::BTreeMap,
     sync::{
-        Arc, LazyLock,
+        Arc, LazyLock, Weak,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::{Duration, Instant},
@@ -50,7 +51,11 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// Counts the lingering connections of all upstreams, which share the process's descriptors.
 static ALL_CONNECTIONS: LazyLock<TaskTracker> = LazyLock::new(TaskTracker::new);
 
-/// What is known about the server at one address. It outlasts a reload.
+/// The servers by address. Connections can outlast their endpoint, which a reload or DNS may remove
+/// and add again, or list under another name.
+static SERVERS: Mutex<BTreeMap<Arc<str>, Weak<Server>>> = Mutex::new(BTreeMap::new());
+
+/// What is known about the server at one address, while an endpoint or a connection leads to it.
 #[derive(Debug, Default)]
 struct Server {
     is_gunicorn_asgi: AtomicBool,
@@ -59,6 +64,18 @@ struct Server {
 }
 
 impl Server {
+    fn at(address: &Arc<str>) -> Arc<Self> {
+        let mut servers = SERVERS.lock();
+        if let Some(known) = servers.get(address).and_then(Weak::upgrade) {
+            return known;
+        }
+
+        let server = Arc::default();
+        servers.retain(|_, other| other.strong_count() > 0);
+        servers.insert(Arc::clone(address), Arc::downgrade(&server));
+        server
+    }
+
     /// Counts one more lingering connection, or returns `None` if that would exceed this address's
     /// limit, or `max_total` for all addresses.
     fn admit_within(&self, max_total: u64) -> Option<[TaskTrackerToken; 2]> {
@@ -95,17 +112,12 @@ pub(in crate::upstream) struct LingerPolicy {
 
 impl LingerPolicy {
     /// Returns `None` if reuse is on, because the pool then decides when a connection closes.
-    /// `previous` is the policy of the same address from before a reload.
-    pub(in crate::upstream) fn new(
-        address: &Arc<str>,
-        settings: &Settings,
-        previous: Option<&Self>,
-    ) -> Option<Arc<Self>> {
+    pub(in crate::upstream) fn new(address: &Arc<str>, settings: &Settings) -> Option<Arc<Self>> {
         settings.idle_reuse.is_zero().then(|| {
             Arc::new(Self {
                 address: Arc::clone(address),
                 timeout: settings.max_execution,
-                server: previous.map_or_else(Arc::default, |old| Arc::clone(&old.server)),
+                server: Server::at(address),
             })
         })
     }
@@ -155,46 +167,41 @@ impl Linger {
         self.timeout = self.timeout.min(KEEP_ALIVE_TIMEOUT);
     }
 
-    /// Lingers in a task of its own, for which shutdown does not wait. At a limit, this closes the
-    /// connection instead. Closing an older one would let a steady excess cancel every task.
+    /// Lingers in a task of its own, for which shutdown does not wait, until the server closes the
+    /// connection, the time is up, or requests need its descriptor.
+    ///
+    /// At a limit, this closes the connection instead. Closing an older one would let a steady
+    /// excess cancel every task.
     pub(super) fn start(self) {
-        // A response can be dropped after its runtime has stopped.
-        let Ok(runtime) = Handle::try_current() else {
-            return;
-        };
-        let Some(tokens) = self.policy.server.admit_within(max_total()) else {
-            self.policy.server.warn_of_limit(&self.policy.address);
-            return;
-        };
-
-        let closed = self.wait_for_close();
-        runtime.spawn(async move {
-            closed.await;
-            drop(tokens);
-        });
-    }
-
-    /// Takes the socket from hyper at once. The future keeps it open until the server closes it,
-    /// the time is up, or requests need its descriptor.
-    pub(super) fn wait_for_close(self) -> impl Future<Output = ()> {
         let Self {
             policy,
             socket,
             timeout,
         } = self;
-        let socket = socket.take();
 
-        async move {
-            let Some(socket) = socket else {
-                return;
-            };
+        // A response can be dropped after its runtime has stopped.
+        let Ok(runtime) = Handle::try_current() else {
+            return;
+        };
+
+        // In this order, an exhaustion either prevents the admission or ends the wait.
+        let exhaustion = descriptors::next_exhaustion();
+        let Some(tokens) = policy.server.admit_within(max_total()) else {
+            policy.server.warn_of_limit(&policy.address);
+            return;
+        };
+        let Some(socket) = socket.take() else {
+            return;
+        };
+
+        runtime.spawn(async move {
             // A body of exactly the maximum size must not end the wait.
             let mut unread = socket.take(MAX_UNREAD_BYTES + 1);
             let mut sink = io::sink();
 
             tokio::select! {
                 _ = io::copy(&mut unread, &mut sink) => {}
-                () = descriptors::next_exhaustion() => policy.server.warn_of_limit(&policy.address),
+                () = exhaustion => policy.server.warn_of_limit(&policy.address),
                 () = sleep(timeout) => tracing::info!(
                     address = &*policy.address,
                     seconds = timeout.as_secs(),
@@ -202,8 +209,29 @@ impl Linger {
                      cancels any background task of that request"
                 ),
             }
-        }
+
+            // A request that waits for the tokens must find the descriptor free.
+            drop(unread);
+            drop(tokens);
+        });
     }
+}
+
+/// Opens a socket with `connect`. If no descriptor is left, this closes the lingering connections
+/// and tries once more. The first attempt then had no socket, so it has sent nothing.
+pub(in crate::upstream) async fn connect_making_room<T, F>(connect: impl Fn() -> F) -> io::Result<T>
+where
+    F: Future<Output = io::Result<T>>,
+{
+    match connect().await {
+        Err(error) if descriptors::is_exhaustion(&error) => descriptors::observe(&error),
+        result => return result,
+    }
+
+    // `TaskTracker::wait` returns only once the tracker is closed. Closing stops no connection.
+    ALL_CONNECTIONS.close();
+    ALL_CONNECTIONS.wait().await;
+    connect().await
 }
 
 /// Returns how many connections may linger now, over all addresses.

@@ -53,8 +53,7 @@ impl Http1Connection {
 
     /// Keeps the connection open during both stages, while hyper's own task writes the body.
     /// Returning drops `self`, which closes the connection.
-    async fn finish_upload(mut self, pending_token: TaskTrackerToken) {
-        let linger = self.linger.take();
+    async fn finish_upload(self, pending_token: TaskTrackerToken) {
         let responded_at = Instant::now();
         let progress = WriteProgress(Arc::clone(&self.tracker));
         let is_closed_or_stalled = || {
@@ -67,15 +66,14 @@ impl Http1Connection {
         }
         drop(pending_token);
 
+        if self.linger.is_some() {
+            return self.linger();
+        }
         if self.uploads.lingering.len() >= MAX_IDLE_CONNECTIONS {
             return;
         }
         let _lingering_token = self.uploads.lingering.token();
 
-        if let Some(linger) = linger {
-            linger.wait_for_close().await;
-            return;
-        }
         while !is_closed_or_stalled() {
             sleep(POLL_INTERVAL).await;
         }

@@ -196,6 +196,30 @@ fn connections_take_at_most_a_quarter_of_the_descriptors() {
 }
 
 #[test]
+fn limit_of_an_address_holds_across_reloads() {
+    let (upstream, other) = (gunicorn(), Upstream::payments());
+    let builder = Proxy::builder(&upstream);
+    let proxy = builder.start();
+    proxy.limit_descriptors(4096);
+    for _ in 0..512 {
+        proxy.send(&Req::get("/")).assert_unmarked(201);
+    }
+    assert_eq!(open_connections(&proxy, &upstream).len(), 512);
+
+    let elsewhere = builder
+        .clone()
+        .set("upstream", &format!("url = {:?}", other.url()));
+    for interim in [builder.clone().reuse_connections(), elsewhere] {
+        proxy.reload(&interim).unwrap();
+        proxy.reload(&builder).unwrap();
+
+        proxy.send(&Req::get("/")).assert_unmarked(201);
+        upstream.wait_closed(upstream.last_request().connection);
+    }
+    assert_eq!(open_connections(&proxy, &upstream).len(), 512);
+}
+
+#[test]
 fn connections_are_given_up_when_the_descriptors_run_out() {
     let upstream = gunicorn();
     let proxy = Proxy::builder(&upstream).start();

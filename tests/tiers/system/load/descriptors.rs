@@ -7,6 +7,7 @@ use crate::support::{
     client::{Client, Req},
     proxy::{Proxy, ProxyBuilder},
     report::{self, failing_kinds, kinds},
+    sync::Latch,
     upstream::{Script, Upstream},
 };
 
@@ -102,6 +103,42 @@ fn event_streams_use_up_the_limit() {
     drop((streams, waiting_probe));
     expect_only_the_limit_in_the_report(&proxy, LIMIT);
     assert_eq!(upstream.executions("k1"), 0);
+}
+
+#[test]
+fn connections_held_for_gunicorn_make_room_for_requests() {
+    const REQUESTS: usize = 450;
+    let latch = Latch::new();
+    let script_latch = latch.clone();
+    let upstream = Upstream::start(Script::on_request(move |exchange| {
+        if exchange.request.method == "POST" {
+            script_latch.wait();
+            exchange.execute();
+        }
+        exchange.respond(201, &[("Server", "gunicorn/asgi")], b"{}");
+    }));
+    let proxy = Proxy::builder(&upstream)
+        .set("upstream", "max_connections = 1024")
+        .env("TOKIO_WORKER_THREADS", "2")
+        .start();
+    proxy.limit_descriptors(1024);
+    for _ in 0..300 {
+        proxy.send(&Req::get("/")).assert_unmarked(201);
+    }
+
+    // The clients connect first, so that the descriptors run out while connecting to the API.
+    let mut clients: Vec<_> = (0..REQUESTS).map(|_| accepted_client(&proxy)).collect();
+    for (index, client) in clients.iter_mut().enumerate() {
+        client.send(&Req::pay(&format!("k{index}")).bytes());
+    }
+    latch.wait_for_waiters(REQUESTS);
+    upstream.wait_closed(0);
+    latch.open();
+
+    for (index, client) in clients.iter_mut().enumerate() {
+        client.response().assert_executed(201);
+        assert_eq!(upstream.executions(&format!("k{index}")), 1);
+    }
 }
 
 /// Starts the proxy, pays once with the key `paid`, and then lets it open no further descriptor.
