@@ -146,6 +146,7 @@ pub(crate) struct Admin {
     /// The store and routes in use, as `/overview` shows them.
     configuration: ArcSwap<Value>,
     response_rules: ArcSwap<HashMap<RouteName, ResponseRule>>,
+    concealer: ArcSwap<records::Concealer>,
 }
 
 impl Admin {
@@ -173,6 +174,7 @@ impl Admin {
             unknown,
             configuration: ArcSwap::default(),
             response_rules: ArcSwap::default(),
+            concealer: ArcSwap::default(),
         })
     }
 
@@ -214,6 +216,9 @@ impl Admin {
             .map(|route| (route.name.clone(), ResponseRule::of(&route.policy)))
             .collect();
         self.response_rules.store(Arc::new(response_rules));
+
+        let concealer = records::Concealer::new(routes);
+        self.concealer.store(Arc::new(concealer));
     }
 
     /// Returns the current rule of the route that `record` names, or the default if it is gone.

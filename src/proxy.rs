@@ -388,6 +388,7 @@ impl Proxy {
     /// Logs a checksum for each compared part of a request. At `info`, none is computed.
     fn log_parts(
         &self,
+        config: &ConfigSnapshot,
         route: &Route,
         inbound: &InboundHead,
         request: IdentifiedRequest<'_>,
@@ -399,10 +400,11 @@ impl Proxy {
             fingerprint: claim.fingerprint,
             caller: claim.caller,
         };
+        let label = |name: &str| config.routes.expansions.conceal_header(name).to_owned();
 
         tracing::debug!(
             record_id = %claim.id, route = %route.name,
-            parts = parts().checksums(&self.parts_key),
+            parts = parts().checksums(&self.parts_key, label),
             "identified the request"
         );
     }

@@ -6,6 +6,7 @@
 //! reference. The rules for which changes are allowed are in `idempotency::protocol::operator`.
 
 mod change;
+mod conceal;
 mod filter;
 mod list;
 mod purge;
@@ -25,6 +26,7 @@ use axum::{
 use oncegate_core::idempotency::protocol::operator::ActionError;
 
 use self::change::Change;
+pub(super) use self::conceal::Concealer;
 use super::{
     Admin,
     api_types::{
@@ -63,7 +65,8 @@ async fn list(
     query: Result<Query<ListQuery>, QueryRejection>,
 ) -> Result<Json<RecordPage>, ApiError> {
     let Query(query) = query?;
-    list::page(&admin.store, &query).await.map(Json)
+    let concealer = admin.concealer.load_full();
+    list::page(&admin.store, &concealer, &query).await.map(Json)
 }
 
 async fn reindex(
@@ -86,7 +89,14 @@ async fn show(
 ) -> Result<Response, ApiError> {
     let now = timestamp::now();
     match admin.store.read(&id).await {
-        Ok(Some(stored)) => Ok(Json(view::details(&admin, &id, &stored, now)).into_response()),
+        Ok(Some(mut stored)) => {
+            let record = &mut stored.record;
+            admin
+                .concealer
+                .load()
+                .conceal(&record.route, &mut record.details);
+            Ok(Json(view::details(&admin, &id, &stored, now)).into_response())
+        }
         Ok(None) => Err(ActionError::NotFound.into()),
         Err(StoreError::Corrupt(error)) => Ok(Json(view::unreadable(&id, error)).into_response()),
         Err(error) => Err(error.into()),
@@ -106,7 +116,8 @@ async fn purge(
         ));
     }
 
-    purge::page(&admin.store, operator, &request)
+    let concealer = admin.concealer.load_full();
+    purge::page(&admin.store, &concealer, operator, &request)
         .await
         .map(Json)
 }

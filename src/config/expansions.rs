@@ -6,7 +6,7 @@ use oncegate_core::{
 };
 use toml::{Spanned, de::DeValue};
 
-use super::sink::Sink;
+use super::{interpolate::Interpolated, sink::Sink};
 
 /// The ID settings whose values are free text. A route's are named without a section. The other ID
 /// settings choose among fixed words, such as `true`, which messages need for other purposes.
@@ -63,9 +63,8 @@ fn collect(name: &str, value: &Spanned<DeValue<'_>>, sink: &Sink, found: &mut Ex
         return;
     };
 
-    let is_distinct = |part: &&Expansion| part.expanded.len() >= MIN_DISTINCT_LENGTH;
-    let distinct_references = string.references.iter().filter(is_distinct);
-    found.texts.extend(distinct_references.cloned());
+    found.texts.extend(distinct_references(string).cloned());
+    add_request_parts(name, string, found);
 
     // A template is printed as JSON, in which a quote or a backslash has an escape.
     if name == "probe.body" {
@@ -86,4 +85,42 @@ fn collect(name: &str, value: &Spanned<DeValue<'_>>, sink: &Sink, found: &mut Ex
         other => other,
     };
     found.settings.insert(stored_name.to_owned());
+}
+
+fn distinct_references(string: &Interpolated) -> impl Iterator<Item = &Expansion> {
+    let references = string.references.iter();
+    references.filter(|reference| reference.expanded.len() >= MIN_DISTINCT_LENGTH)
+}
+
+/// Adds the parts of a request that repeat `string`, a value of the setting `name`.
+fn add_request_parts(name: &str, string: &Interpolated, found: &mut Expansions) {
+    let Expansion { written, expanded } = &string.whole;
+
+    if name == "path" {
+        let pair = |part: &Expansion| (part.expanded.clone(), part.written.clone());
+        found.in_paths.extend(distinct_references(string).map(pair));
+    }
+
+    if name == "when" {
+        let value = written.split_once('=').map_or(&**written, |parts| parts.1);
+        let condition = expanded.to_lowercase();
+        found.condition_values.insert(condition, value.to_owned());
+    }
+
+    let is_header_name = name.ends_with(".headers") || name == "key.header";
+    let header = header_in(expanded).or(is_header_name.then_some(expanded));
+    if let Some(header) = header {
+        let shown = header_in(written).unwrap_or(written);
+        if shown.contains("${") {
+            found
+                .header_names
+                .insert(header.to_lowercase(), shown.to_owned());
+        }
+    }
+}
+
+/// Returns the header that a source or a condition names, as in `header:X-Op=pay`.
+fn header_in(text: &str) -> Option<&str> {
+    let (_, rest) = text.split_once("header:")?;
+    rest.split('=').next()
 }

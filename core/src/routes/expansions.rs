@@ -1,8 +1,14 @@
 //! Remembers what `${…}` has put in the [ID settings](super::id_settings), which may be a secret.
 
-use std::{cmp::Reverse, collections::BTreeSet};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet, HashMap},
+};
 
 use regex::{Captures, RegexBuilder};
+
+use super::PathTemplate;
+use crate::idempotency::{policy::ReferenceSource, record::details::KEPT_PATH};
 
 /// The ID settings of a configuration that have a `${…}` reference.
 #[derive(Clone, Default, derive_more::Debug)]
@@ -12,6 +18,12 @@ pub struct Expansions {
     pub settings: BTreeSet<String>,
     /// The texts that must not be printed.
     pub texts: Vec<Expansion>,
+    /// The references in any `path`, by their values. Short values are left out.
+    pub in_paths: BTreeMap<String, String>,
+    /// What the file has for a header's name, by that name in lowercase.
+    pub header_names: HashMap<String, String>,
+    /// What the file has for the value of a `when` condition, by `FIELD=VALUE` in lowercase.
+    pub condition_values: HashMap<String, String>,
 }
 
 /// A text before and after the expansion of its references.
@@ -52,6 +64,50 @@ impl Expansions {
         };
         pattern.replace_all(message, written).into_owned()
     }
+
+    /// Returns the name of a header as the file has it, if a reference has produced it.
+    pub fn conceal_header<'a>(&'a self, name: &'a str) -> &'a str {
+        self.header_names.get(name).map_or(name, String::as_str)
+    }
+
+    /// Returns what a record shows for its reference from `source`, or `None` if that is `value`.
+    /// `template` is the `path` of the record's route, if that still exists.
+    ///
+    /// Unlike [`Self::conceal`], this leaves alone a value that merely contains an expanded text,
+    /// because an operator who looks up a changed order number would not find the order.
+    pub fn conceal_reference(
+        &self,
+        template: Option<&PathTemplate>,
+        source: &str,
+        value: &str,
+    ) -> Option<String> {
+        if self.settings.is_empty() {
+            return None;
+        }
+
+        if source == KEPT_PATH || source == ReferenceSource::Path.to_string() {
+            let filled = template.and_then(|template| template.conceal_recorded(value));
+            return filled.or_else(|| self.conceal_path(None, value));
+        }
+
+        let condition = format!("{source}={value}").to_lowercase();
+        self.condition_values.get(&condition).cloned()
+    }
+
+    /// Returns `path` with references in place of their values, or `None` if it has no such value.
+    pub fn conceal_path(&self, template: Option<&PathTemplate>, path: &str) -> Option<String> {
+        if let Some(filled) = template.and_then(|template| template.conceal_match(path)) {
+            return Some(filled);
+        }
+
+        // A request that narrowly misses its route has the value too. In reverse order, a value
+        // comes before those that it starts with.
+        let mut shown = path.to_owned();
+        for (value, reference) in self.in_paths.iter().rev() {
+            shown = shown.replace(value, reference);
+        }
+        (shown != path).then_some(shown)
+    }
 }
 
 #[cfg(test)]
@@ -67,11 +123,11 @@ mod tests {
             ("${D}", ""),
         ];
         let expansions = Expansions {
-            settings: BTreeSet::new(),
             texts: Vec::from(texts.map(|(written, expanded)| Expansion {
                 written: written.to_owned(),
                 expanded: expanded.to_owned(),
             })),
+            ..Expansions::default()
         };
 
         assert_eq!(expansions.conceal("a.b-c, a.b, axb"), "${B}, ${A}, axb");

@@ -363,9 +363,28 @@ pub struct IdSettings {
     unprotected: BTreeMap<String, Values>,
     is_enforcing: bool,
     /// The names of the settings that have a `${…}` reference in any route. An older release
-    /// ignores this member, and does not write it.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    /// ignores this member, and does not write it, so any of its texts may be a secret.
+    #[serde(default = "free_text_settings")]
     expanded: BTreeSet<String>,
+}
+
+/// Returns the names of the settings that do not choose among fixed words.
+fn free_text_settings() -> BTreeSet<String> {
+    let names = [
+        "caller_headers.from_body",
+        "fingerprint.headers",
+        "fingerprint.ignore",
+        "forward_auth.headers",
+        "forward_auth.identity",
+        "forward_auth.request",
+        "host",
+        "key.sources",
+        "namespace",
+        "path",
+        "scope",
+        "when",
+    ];
+    names.map(str::to_owned).into()
 }
 
 impl IdSettings {
@@ -438,20 +457,9 @@ impl IdSettings {
     /// Describes the differences between `before`, which is part of `old`, and `after`, which is
     /// part of `self`.
     fn compare(&self, old: &Self, place: &str, before: &Values, after: &Values) -> Vec<String> {
-        let is_expanded = |name: &str| self.expanded.contains(name) || old.expanded.contains(name);
-
         let mut changes = Vec::new();
         for name in changed_names(before, after) {
             let (before, after) = (get(before, name), get(after, name));
-            let may_be_secret = match name {
-                // An older release has not recorded where a stored query came from.
-                REQUEST => {
-                    let is_plain = |text: &String| !text.contains('?') && !is_digest(text);
-                    is_expanded(name) || !before.iter().chain(after).all(is_plain)
-                }
-                OVERLAPPING_ROUTES => ["host", "path", "when"].into_iter().any(is_expanded),
-                _ => is_expanded(name),
-            };
 
             // The operator may have written this setting as `key.header`.
             let alias = if name == "key.sources" {
@@ -459,14 +467,30 @@ impl IdSettings {
             } else {
                 ""
             };
-            let values = if may_be_secret {
+            let values = if self.may_be_secret(name, after) {
                 "(its values may be secret)".to_owned()
+            } else if old.may_be_secret(name, before) {
+                format!("to {after:?} (its old value may be secret)")
             } else {
                 format!("from {before:?} to {after:?}")
             };
             changes.push(format!("{place}: `{name}`{alias} changes {values}"));
         }
         changes
+    }
+
+    /// Returns whether `values`, which these settings have for `name`, must not be printed.
+    fn may_be_secret(&self, name: &str, values: &[String]) -> bool {
+        let is_expanded = |name: &str| self.expanded.contains(name);
+
+        match name {
+            REQUEST => {
+                let is_plain = |text: &String| !text.contains('?') && !is_digest(text);
+                is_expanded(name) || !values.iter().all(is_plain)
+            }
+            OVERLAPPING_ROUTES => ["host", "path", "when"].into_iter().any(is_expanded),
+            _ => is_expanded(name),
+        }
     }
 
     fn add_route(&mut self, route: &Route, analysis: &Analysis<'_>) {

@@ -10,6 +10,7 @@ use oncegate_core::idempotency::{WallMillis, record::details::References};
 use tokio::{task::yield_now, time::Instant};
 
 use super::{
+    Concealer,
     filter::{Period, Statuses},
     search::{Match, Search},
     view,
@@ -42,12 +43,17 @@ const TIME_BUDGET: Duration = Duration::from_secs(1);
 
 /// Returns the next records that match `query`, with the exact matches first. The page can be short
 /// even if more records follow.
-pub(super) async fn page(store: &Store, query: &ListQuery) -> Result<RecordPage, ApiError> {
+pub(super) async fn page(
+    store: &Store,
+    concealer: &Concealer,
+    query: &ListQuery,
+) -> Result<RecordPage, ApiError> {
     let mut cursor = parse_cursor(query.cursor.as_deref())?;
     let mut limit = check_limit(query.limit)?;
     let statuses = Statuses::parse(query.status.iter().flat_map(|list| list.split(',')))?;
     let period = Period::new(query.older_than, query.newer_than)?;
-    let search = Search::new(query.search.as_deref().unwrap_or_default());
+    let text = query.search.as_deref().unwrap_or_default();
+    let search = Search::new(text);
     if needs_status(query) {
         // Reading more responses, if they are large, could outlast the client's timeout.
         limit = limit.min(DEFAULT_LIMIT);
@@ -80,8 +86,14 @@ pub(super) async fn page(store: &Store, query: &ListQuery) -> Result<RecordPage,
             .count();
 
         let (mut exact_entries, mut partial_entries) = (Vec::new(), Vec::new());
-        for entry in matching {
-            match matches_query(query, &search, &entry) {
+        for mut entry in matching {
+            let mut concealed_search = None;
+            if let Ok(summary) = &mut entry.summary {
+                concealer.conceal(&summary.route, &mut summary.details);
+                concealed_search = concealer.conceal_search(&summary.route, text);
+            }
+
+            match matches_query(query, concealed_search.as_ref().unwrap_or(&search), &entry) {
                 Some(Match::Exact) => exact_entries.push(entry),
                 Some(Match::Partial) => partial_entries.push(entry),
                 None => {}
@@ -189,7 +201,9 @@ async fn describe(
         && needs_status(query)
     {
         match store.read(&entry.id).await {
-            Ok(Some(stored)) if stored.record.token == summary.token => {
+            Ok(Some(mut stored)) if stored.record.token == summary.token => {
+                // The details of the summary are concealed already.
+                stored.record.details.clone_from(&summary.details);
                 info = view::info_with_status(&entry.id, &stored, now);
             }
             // The record has expired or been replaced since it was listed.

@@ -10,6 +10,7 @@ use oncegate_core::idempotency::{
 use tokio::time::Instant;
 
 use super::{
+    Concealer,
     change::check_reason,
     filter::{Period, Statuses},
     list::{CONCURRENT_RECORDS, invalid_cursor, parse_cursor},
@@ -38,10 +39,11 @@ const ROUNDING_MILLIS: u64 = 5;
 /// fails.
 pub(super) async fn page(
     store: &Store,
+    concealer: &Concealer,
     operator: Operator,
     request: &PurgeRequest,
 ) -> Result<PurgePage, ApiError> {
-    let purge = Purge::new(request)?;
+    let purge = Purge::new(request, concealer)?;
     let cursor = parse_cursor(request.cursor.as_deref())?;
 
     let mut progress = PurgePage::default();
@@ -61,12 +63,13 @@ pub(super) async fn page(
 /// A valid request, with its filters parsed.
 struct Purge<'a> {
     request: &'a PurgeRequest,
+    concealer: &'a Concealer,
     statuses: Statuses,
     period: Period,
 }
 
 impl<'a> Purge<'a> {
-    fn new(request: &'a PurgeRequest) -> Result<Self, ApiError> {
+    fn new(request: &'a PurgeRequest, concealer: &'a Concealer) -> Result<Self, ApiError> {
         let has_filter = request.route.is_some()
             || !request.status.is_empty()
             || request.older_than.is_some()
@@ -85,6 +88,7 @@ impl<'a> Purge<'a> {
 
         Ok(Self {
             request,
+            concealer,
             statuses,
             period,
         })
@@ -190,7 +194,7 @@ impl<'a> Purge<'a> {
             State::Completed(response) => response,
             State::Claimed | State::Unknown { .. } => return Ok(None),
         };
-        let summary = RecordSummary::from(&stored);
+        let mut summary = RecordSummary::from(&stored);
         if !self.matches_status(response) || !self.matches_summary(&summary, read_at) {
             return Ok(None);
         }
@@ -199,6 +203,7 @@ impl<'a> Purge<'a> {
             return Ok(None);
         }
 
+        self.concealer.conceal(&summary.route, &mut summary.details);
         let mut info = view::info(id, &summary, timestamp::now());
         info.status = response.status.map(u16::from);
         Ok(Some(info))
@@ -248,7 +253,8 @@ mod tests {
 
         let request = json!({"status": ["200"], "reason": "a test"});
         let request = serde_json::from_value(request).unwrap();
-        let purge = Purge::new(&request).unwrap();
+        let concealer = Concealer::default();
+        let purge = Purge::new(&request, &concealer).unwrap();
 
         // The stub delays its reply to the read of a large record.
         let mut purging = Box::pin(purge.purge_if_selected(&store, &id));

@@ -105,7 +105,13 @@ impl<'a> Operation<'a> {
             upload_time,
             ..ClaimRequest::new(request, fingerprint, route.name.clone(), timestamp::now())
         };
-        proxy.log_parts(route, &context.inbound, request, &claim_request);
+        proxy.log_parts(
+            &context.config,
+            route,
+            &context.inbound,
+            request,
+            &claim_request,
+        );
 
         let body_hash = fingerprint_with_body.and_then(|fingerprint| {
             let hash = fingerprint.keyed(&proxy.hash_key);
@@ -174,6 +180,12 @@ fn collect_details(
     if route.policy.keep_path {
         references.push(reference::kept_path(head.uri.path()));
     }
+
+    // A later configuration may no longer know which values are secret.
+    let expansions = &context.config.routes.expansions;
+    reference::conceal(&mut references, |source, value| {
+        expansions.conceal_reference(Some(&route.matcher.path), source, value)
+    });
 
     let method = (head.method.as_str().len() <= MAX_METHOD_LEN).then(|| head.method.clone());
 

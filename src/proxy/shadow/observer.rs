@@ -371,7 +371,7 @@ impl Observer {
             ..ClaimRequest::new(request, fingerprint, route.name.clone(), timestamp::now())
         };
         self.proxy
-            .log_parts(route, &self.inbound, request, &enforced);
+            .log_parts(&self.config, route, &self.inbound, request, &enforced);
 
         // A shadow claim is never renewed, so `claim_request` extends its lease to `max_execution`.
         let max_execution = self.config.upstream.settings().max_execution;

@@ -235,9 +235,13 @@ fn describe(store: &mut RawStore<'_>) -> Vec<String> {
         .into_iter()
         .map(|(id, bytes)| format!("{id} {}", header(&bytes)));
 
-    // The samples predate this optional member, so they also show that it can be missing.
+    // The samples predate these optional members, so they also show that those can be missing.
     let mut settings = store.settings();
     settings.as_object_mut().unwrap().remove("store_id");
+    let accepted = settings["accepted"].as_object_mut().unwrap();
+    if let Some(expanded) = accepted.shift_remove("expanded") {
+        assert_eq!(expanded, serde_json::json!([]));
+    }
 
     records
         .chain([settings.to_string()])

@@ -52,8 +52,9 @@ pub struct ComparedParts<'a> {
 
 impl ComparedParts<'_> {
     /// Returns a text such as `request=1a2b host=… path=… query=… content-type=… caller=…`,
-    /// followed by the other compared headers that the request has.
-    pub fn checksums(&self, key: &PartsKey) -> String {
+    /// followed by the other compared headers that the request has. `label` returns what to print
+    /// for the name of such a header.
+    pub fn checksums(&self, key: &PartsKey, label: impl Fn(&str) -> String) -> String {
         let host = normalize_authority(self.head.authority);
         let (path, query) = split_target(self.head.target);
 
@@ -74,7 +75,11 @@ impl ComparedParts<'_> {
 
         let selection = self.request.select();
         for name in self.header_names(&selection) {
-            checksums.push(self.checksum(key, name.as_str(), Some(&self.hash_header(name))));
+            checksums.push(self.checksum(
+                key,
+                &label(name.as_str()),
+                Some(&self.hash_header(name)),
+            ));
         }
 
         let hashes = Hash::OF_USER.into_iter().chain([Hash::Operation]);
@@ -86,8 +91,8 @@ impl ComparedParts<'_> {
         });
         for (name, hash) in other.take(MAX_CHOSEN_NAMES) {
             let is_cookie = name == header::COOKIE;
-            let label = if is_cookie { "session" } else { name.as_str() };
-            checksums.push(self.checksum(key, label, Some(&self.request.hash_header(name, hash))));
+            let label = label(if is_cookie { "session" } else { name.as_str() });
+            checksums.push(self.checksum(key, &label, Some(&self.request.hash_header(name, hash))));
         }
         if selection.has(Hash::TestMode) {
             checksums.push(self.checksum(key, "test-credential", None));
@@ -185,7 +190,7 @@ mod tests {
             caller: claim.caller,
         };
 
-        let text = parts.checksums(&PartsKey::new(&HashKey::PLAIN, [7; 32]));
+        let text = parts.checksums(&PartsKey::new(&HashKey::PLAIN, [7; 32]), str::to_owned);
         text.split(' ').map(str::to_owned).collect()
     }
 

@@ -60,6 +60,15 @@ pub fn kept_path(path: &str) -> Reference {
     }
 }
 
+/// Replaces each value for which `concealed`, given its source and itself, returns another.
+pub fn conceal(references: &mut [Reference], concealed: impl Fn(&str, &str) -> Option<String>) {
+    for reference in references {
+        if let Some(value) = concealed(&reference.source, &reference.value) {
+            reference.value = shorten(value);
+        }
+    }
+}
+
 /// Ends a shortened value with an ellipsis, so that it is not mistaken for another complete value.
 fn shorten(value: String) -> String {
     const ELLIPSIS: &str = "…";

@@ -2,11 +2,16 @@
 
 use std::{fs, time::Duration};
 
+use serde_json::json;
+
 use crate::support::{
     backend::Backend,
     client::Req,
-    proxy::{ADMIN_TOKEN, ProxyBuilder, run_cli_in, stop},
-    upstream::{Script, Upstream},
+    keys::{apply_verdicts, expect_summary, keys, records},
+    probe::{by_method, lose_response},
+    proxy::{ADMIN_TOKEN, Proxy, ProxyBuilder, run_cli_in, stop},
+    scripts::execute_and_disconnect,
+    upstream::{Exchange, Script, Upstream},
 };
 
 const ROUTE: &str = r#"
@@ -98,4 +103,104 @@ fn stored_value_stays_concealed_when_its_reference_is_removed() {
     assert_eq!(code, 78, "{log}");
     expect_concealed(&log, "`path` changes");
     assert!(log.contains("header:a"), "a literal value is shown: {log}");
+}
+
+#[test]
+fn records_show_references_and_can_be_found_and_resolved() {
+    let upstream = Upstream::start(execute_and_disconnect());
+    let base = Backend::Embedded
+        .proxy(&upstream)
+        .defaults("reference = ['path', 'query:hook', 'query:order']");
+    let config = base
+        .clone()
+        .route("name = 'pay'\npath = '/pay/${V}/{id}'\nwhen = ['query:hook=${T}']")
+        .env("V", "canary-path")
+        .env("T", "t1");
+    let proxy = config.start();
+
+    // The second request has another spelling, and the third misses the route.
+    let request = |path: &str| {
+        let target = format!("{path}?hook=t1&order=t1");
+        Req::post(&target).auth("a").key(path)
+    };
+    for (path, shown) in [
+        ("/pay/canary-path/41", "/pay/${V}/41"),
+        ("//pay/canary%2Dpath/42", "/pay/${V}/42"),
+        ("/pay/canary-path/43/x", "/pay/${V}/43/x"),
+    ] {
+        let response = proxy.send(&request(path));
+        response.assert_problem(502, "outcome-unknown", "unknown");
+
+        for text in [path, shown] {
+            let found = records(&proxy, &["--search", text]);
+            assert_eq!(found.len(), 1, "{text}");
+            assert_eq!(found[0]["path"], shown);
+            assert_eq!(
+                found[0]["references"],
+                json!({"path": shown, "query:hook": "${T}", "query:order": "t1"})
+            );
+        }
+    }
+    stop(proxy);
+
+    // The records stay concealed without their route.
+    let proxy = base.start();
+    let mut rows = records(&proxy, &["--search", "/pay/${V}/41"]);
+    let id = rows[0]["id"].as_str().unwrap();
+    expect_concealed(&keys(&proxy, &["show", id]).stdout, "/pay/${V}/41");
+    expect_concealed(&keys(&proxy, &["list"]).stdout, "/pay/${V}/42");
+
+    rows[0]["verdict"] = json!("executed");
+    rows[0]["status"] = json!(201);
+    expect_summary(&apply_verdicts(&proxy, &rows, &[]), 0, "1 resolved");
+    let retry = request("/pay/canary-path/41");
+    proxy.send(&retry).assert_replayed(201);
+    assert_eq!(upstream.executions_total(), 3);
+}
+
+#[test]
+fn probe_gets_the_parameter_of_a_concealed_path() {
+    let found = |exchange: &mut Exchange| exchange.respond(200, &[], b"{}");
+    let upstream = Upstream::start(by_method(lose_response, found));
+    let proxy = Proxy::builder(&upstream)
+        .route(
+            "name = 'pay'\npath = '/pay/${V}/{id}'\nunknown = 'probe'\n\
+             probe = { path = '/find/${V}/{id}/{key}', verify = false }",
+        )
+        .env("V", "canary")
+        .start();
+    let request = Req::post("/pay/canary/42").auth("a").key("k");
+
+    assert_eq!(proxy.send(&request).status, 502);
+    proxy.send(&request);
+
+    assert_eq!(upstream.last_request().target, "/find/canary/42/k");
+    assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
+fn debug_log_shows_a_compared_header_as_the_file_has_it() {
+    let long = "canary".repeat(12);
+    for mode in ["enforce", "shadow"] {
+        let upstream = Upstream::payments();
+        let proxy = Proxy::builder(&upstream)
+            .set("log", "level = 'trace'")
+            .defaults(&format!("mode = '{mode}'"))
+            .defaults("fingerprint = { headers = ['X-${A}', '${B}', 'X-Public'] }")
+            .defaults("scope = ['header:authorization', 'header:${A}-Tenant']")
+            .env("A", "Canary")
+            .env("B", &long)
+            .start();
+
+        let mut request = Req::pay("k");
+        for name in ["X-Canary", &long, "X-Public", "Canary-Tenant"] {
+            request = request.header(name, "1");
+        }
+        assert_eq!(proxy.send(&request).status, 201);
+
+        proxy.wait_log_text("identified the request");
+        for label in ["X-${A}=", "${B}=", "x-public="] {
+            expect_concealed(&proxy.log_text(), label);
+        }
+    }
 }
