@@ -58,7 +58,7 @@ impl<'a> Selectors<'a> {
             FieldSource::Header(name) => policy.scope.lookup_headers().contains(name),
             FieldSource::Json(_) | FieldSource::Xml(_) | FieldSource::Form(_) => {
                 let mut credentials = policy.scope.body_fields();
-                credentials.any(|credential| credential.source() == field)
+                credentials.any(|credential| credential.source().is_same_field(field))
             }
             FieldSource::Query(name) => policy.scope.query_names().any(|listed| listed == name),
             FieldSource::Body => false,
@@ -125,7 +125,7 @@ impl<'a> Selectors<'a> {
         };
 
         let mut conditions = self.when.iter();
-        conditions.any(|one| one.field == *field && one.test != Test::Present)
+        conditions.any(|one| one.field.is_same_field(field) && one.test != Test::Present)
             && !placeholder.identifies_operation(&self.policy.key)
     }
 }

@@ -185,7 +185,11 @@ fn is_in_ignored_array(field: &FieldSource, fingerprint: &Fingerprint) -> bool {
     let ignored = &fingerprint.ignore.value;
     let contains_array = |entry: &str| match field {
         FieldSource::Xml(_) => is_within(array, &without_first(entry)),
-        _ => is_within(array, entry),
+        FieldSource::Header(_)
+        | FieldSource::Json(_)
+        | FieldSource::Form(_)
+        | FieldSource::Query(_)
+        | FieldSource::Body => is_within(array, entry),
     };
     ignores_body || ignored.iter().any(|entry| contains_array(&entry.value))
 }

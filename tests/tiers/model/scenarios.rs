@@ -71,6 +71,7 @@ const TWO_WITH_CANCELLATION: [Client; 3] = [
 
 fn probe() -> OnUnknown {
     OnUnknown::Probe(ProbePlan {
+        body: None,
         upstream: None,
         path: ProbePath::parse("/payments/{key}").expect("a path"),
         search: None,
