@@ -1,24 +1,25 @@
 """An ordinary Ariadne GraphQL server on SQLite, without any idempotency handling. Run it with gunicorn.
 
 `application` reports a locked database inside a 200. With the header `X-Mail-Server: down`, it fails after the commit.
-`lookup` is its lookup service. The bearer token is the user's name.
+The bearer token is the user's name.
 """
 
-import json
 import logging
 import os
 import sqlite3
 from contextlib import closing
 
-from ariadne import MutationType, make_executable_schema
+from ariadne import MutationType, QueryType, make_executable_schema
 from ariadne.wsgi import GraphQL
+from graphql import GraphQLResolveInfo
 
 logging.disable()
 
 SCHEMA = """
 input Details { to: String!, amount: Int!, reference: String }
-type Entry { id: Int! }
-type Query { version: Int }
+type Entry { id: Int!, reference: String }
+type User { id: ID! }
+type Query { me: User, transfers(reference: String!): [Entry!]! }
 type Mutation {
     createTransfer(input: Details!): Entry
     createRefund(input: Details!): Entry
@@ -31,10 +32,14 @@ def connect():
     return closing(sqlite3.connect(os.environ["APP_DATABASE"], timeout=0.2))
 
 
+def user_of(info: GraphQLResolveInfo) -> str:
+    return info.context["request"]["HTTP_AUTHORIZATION"].split()[1]
+
+
 def insert_into(table):
     def resolve(_, info, input):
         request = info.context["request"]
-        values = request["HTTP_AUTHORIZATION"].split()[1], input.get("reference"), input["to"], input["amount"]
+        values = user_of(info), input.get("reference"), input["to"], input["amount"]
         with connect() as database, database:
             statement = f"INSERT INTO {table} (owner, request_id, recipient, amount) VALUES (?, ?, ?, ?)"
             row = database.execute(statement, values).lastrowid
@@ -45,15 +50,22 @@ def insert_into(table):
     return resolve
 
 
+def resolve_me(_: None, info: GraphQLResolveInfo) -> dict[str, str]:
+    return {"id": user_of(info)}
+
+
+def resolve_transfers(_: None, info: GraphQLResolveInfo, reference: str) -> list[dict[str, int | str]]:
+    with connect() as database:
+        statement = "SELECT id FROM transfers WHERE owner = ? AND request_id = ?"
+        rows = database.execute(statement, [user_of(info), reference]).fetchall()
+    return [{"id": row, "reference": reference} for (row,) in rows]
+
+
+query = QueryType()
+query.set_field("me", resolve_me)
+query.set_field("transfers", resolve_transfers)
+
 mutation = MutationType()
 for field, table in [("createTransfer", "transfers"), ("createRefund", "refunds"), ("sendVoucher", "vouchers")]:
     mutation.set_field(field, insert_into(table))
-application = GraphQL(make_executable_schema(SCHEMA, mutation))
-
-
-def lookup(request, start_response):
-    stamp = request["PATH_INFO"].removeprefix("/transfers/")
-    with connect() as database:
-        row = database.execute("SELECT id FROM transfers WHERE request_id = ?", [stamp]).fetchone()
-    start_response("200 OK" if row else "404 Not Found", [("Content-Type", "application/json")])
-    return [json.dumps({"data": {"createTransfer": {"id": row[0]}}}).encode()] if row else []
+application = GraphQL(make_executable_schema(SCHEMA, query, mutation))

@@ -1,6 +1,6 @@
 //! oncegate in front of unmodified applications: Debian's Redmine, a Django API on PostgreSQL,
-//! Parse Server in [`parse`], and the SOAP and GraphQL servers in [`single_url`]. Run these tests
-//! with `tests/run apps`.
+//! Parse Server in [`parse`], and the SOAP and GraphQL servers in
+//! [`single_url`]. Run these tests with `tests/run apps`.
 //!
 //! Clients retry until they succeed, while the faults in [`faults`] occur and another user sends
 //! steady traffic. Only for Parse Server does an operator resolve records. [`browser`] uses
@@ -27,6 +27,7 @@ mod visit;
 
 use std::{
     collections::BTreeSet,
+    fs,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::SeqCst},
@@ -43,9 +44,10 @@ use crate::{
     redmine::{API_KEY_HEADER, Redmine, USERS},
     support::{
         client::{Req, Response, parallel},
+        encryption::write_key_files,
         http1::Address,
         port::ReservedPort,
-        proxy::ProxyBuilder,
+        proxy::{ADMIN_TOKEN, Proxy, ProxyBuilder},
         upstream::Upstream,
     },
 };
@@ -111,6 +113,32 @@ impl<A: App> Deployment<A> {
             faults,
             relay,
             address,
+            _port: port,
+        }
+    }
+
+    /// Runs oncegate with a whole configuration `file`, changing only its addresses.
+    fn with_file(app: A, file: &str) -> Self {
+        let faults = Arc::new(Faults::new(app));
+        let (relay, port) = (faults.start_relay(), ReservedPort::new());
+
+        let config = ProxyBuilder::new(&relay.url())
+            .env("ONCEGATE_UPSTREAM", &relay.url())
+            .env("ONCEGATE_ADMIN_TOKEN", ADMIN_TOKEN)
+            .flag(&format!("--listen={}", port.address))
+            .flag("--admin=127.0.0.1:0");
+        fs::write(config.file(), file).unwrap();
+        write_key_files(config.dir());
+
+        let mut proxy = Proxy::spawn(config);
+        proxy.find_listeners();
+        proxy.wait_ready();
+        *faults.proxy.lock().unwrap() = Some(proxy);
+
+        Self {
+            faults,
+            relay,
+            address: Address::Tcp(port.address),
             _port: port,
         }
     }

@@ -1,10 +1,6 @@
-//! A SOAP service and a GraphQL server, each with a lookup service, behind the routes that their
-//! examples show.
+//! A SOAP service with its lookup service, and a GraphQL server, each behind its example file.
 
-use std::{
-    collections::BTreeSet, net::SocketAddr, path::PathBuf, process::Command, sync::Mutex, thread,
-    time::Duration,
-};
+use std::{collections::BTreeSet, path::PathBuf, sync::Mutex, thread, time::Duration};
 
 use rusqlite::Connection;
 use serde_json::{Value, json};
@@ -64,12 +60,6 @@ impl Service {
         database
     }
 
-    fn gunicorn(&self, module: &str, address: SocketAddr) -> Command {
-        let mut command = gunicorn(module, address);
-        command.env("APP_DATABASE", self.database());
-        command
-    }
-
     /// Returns the IDs of the rows in `table` that satisfy the SQL `condition`.
     fn rows(&self, table: &str, condition: &str) -> Vec<i64> {
         let database = self.connect();
@@ -83,19 +73,9 @@ impl Service {
             .collect()
     }
 
-    /// Puts oncegate in front of the service, with the routes of the file `example`.
-    fn deploy(self, example: &str, lookup: SocketAddr) -> Deployment<Self> {
-        let file = read_repo_file(example).replace("127.0.0.1:9500", &lookup.to_string());
-        Deployment::start(
-            self,
-            Some(
-                &file
-                    .split_once("[[route]]")
-                    .unwrap()
-                    .1
-                    .replace("\"2m\"", "\"20s\""),
-            ),
-        )
+    /// Puts oncegate in front of the service, with `file` and a shorter `probe.settle`.
+    fn deploy(self, file: &str) -> Deployment<Self> {
+        Deployment::with_file(self, &file.replace("\"2m\"", "\"20s\""))
     }
 }
 
@@ -108,9 +88,9 @@ impl App for Service {
         let mut process = self.process.lock().unwrap();
         *process = None;
         while_down();
-        *process = Some(ProcessGroup::start(
-            &mut self.gunicorn(self.module, self.port.address),
-        ));
+        let mut server = gunicorn(self.module, self.port.address);
+        server.env("APP_DATABASE", self.database());
+        *process = Some(ProcessGroup::start(&mut server));
         wait_until_up(&self.address(), || format!("{} did not start", self.module));
     }
 
@@ -153,7 +133,8 @@ fn every_soap_transfer_is_made_exactly_once() {
         .arg(repo_root().join("docs/examples/lookup_service.py"))
         .arg(service.database());
     let _lookup = Server::start(lookup.arg(port.address.port().to_string()), port.address);
-    let deployment = service.deploy("docs/examples/soap.toml", port.address);
+    let file = read_repo_file("docs/examples/soap.toml");
+    let deployment = service.deploy(&file.replace("127.0.0.1:9500", &port.address.to_string()));
 
     let mut clients = tools::python();
     clients.args([
@@ -230,12 +211,8 @@ fn every_identical_graphql_mutation_is_made_exactly_once() {
         }
     };
 
-    let (service, port) = (Service::start("graphql_bank"), ReservedPort::new());
-    let _lookup = Server::start(
-        &mut service.gunicorn("graphql_bank:lookup", port.address),
-        port.address,
-    );
-    let deployment = service.deploy("docs/examples/graphql.toml", port.address);
+    let file = read_repo_file("docs/examples/graphql.toml");
+    let deployment = Service::start("graphql_bank").deploy(&file);
     let (transfers, others) = thread::scope(|scope| {
         let others = scope.spawn(|| {
             parallel(UNSTAMPED, |index| {

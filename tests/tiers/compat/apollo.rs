@@ -8,14 +8,8 @@ use crate::{
     clients::Client,
     server::Server,
     support::{
-        client::Req,
-        drill::Drill,
-        fault_relay::FaultRelay,
-        http1::Address,
-        metrics::Scrape,
-        port::ReservedPort,
-        proxy::{Proxy, ProxyBuilder},
-        repo::read_repo_file,
+        client::Req, drill::Drill, fault_relay::FaultRelay, http1::Address, metrics::Scrape,
+        port::ReservedPort, proxy::Proxy, repo::read_repo_file,
     },
     tools,
 };
@@ -35,7 +29,7 @@ struct Deployment {
     client_relay: FaultRelay,
     proxy: Proxy,
     api_relay: FaultRelay,
-    lookup: Address,
+    control: Address,
     _server: Server,
     _ports: [ReservedPort; 2],
 }
@@ -43,37 +37,34 @@ struct Deployment {
 impl Deployment {
     fn start() -> Self {
         let api = ReservedPort::new();
-        let lookup = ReservedPort::new();
+        let control = ReservedPort::new();
         let mut command = tools::node("apollo/server.js");
         command.arg(api.address.port().to_string());
-        command.arg(lookup.address.port().to_string());
-        let server = Server::start(&mut command, lookup.address);
-
-        let file = read_repo_file("docs/examples/graphql.toml");
-        let file = file.replace("127.0.0.1:9500", &lookup.address.to_string());
-        let (_, routes) = file.split_once("[[route]]").unwrap();
+        command.arg(control.address.port().to_string());
+        let server = Server::start(&mut command, control.address);
 
         let api_relay = FaultRelay::start(Address::Tcp(api.address));
         let api_url = format!("http://{}", api_relay.address());
-        let proxy = ProxyBuilder::new(&api_url).route(routes).start();
+        let file = read_repo_file("docs/examples/graphql.toml");
+        let proxy = Proxy::with_printed_file(&api_url, &file);
 
         Self {
             client_relay: FaultRelay::start(proxy.address().clone()),
             proxy,
             api_relay,
-            lookup: Address::Tcp(lookup.address),
+            control: Address::Tcp(control.address),
             _server: server,
-            _ports: [api, lookup],
+            _ports: [api, control],
         }
     }
 
     fn forget_persisted_queries(&self) {
-        assert_eq!(Req::post("/forget").send(&self.lookup).status, 200);
+        assert_eq!(Req::post("/forget").send(&self.control).status, 200);
     }
 
     /// Returns the ID of each row that a request with `key` has created.
     fn rows(&self, key: &str) -> Vec<String> {
-        let rows = Req::get("/rows").send(&self.lookup).json();
+        let rows = Req::get("/rows").send(&self.control).json();
         let rows = rows.as_array().unwrap().iter();
         rows.filter(|row| row["key"] == key)
             .map(|row| row["id"].to_string())
@@ -113,7 +104,7 @@ enum Loss {
     NotFound,
     /// The client does not get the result.
     Result,
-    /// oncegate does not get the result, and has to ask the lookup service.
+    /// oncegate does not get the result, and has to probe.
     UpstreamResult,
 }
 
@@ -287,7 +278,7 @@ fn failures_are_not_taken_for_transfers() {
     let stranger = post("stranger", &transfer)
         .without("Authorization")
         .auth("mallory");
-    proxy.send(&stranger).assert_released(401);
+    proxy.send(&stranger).assert_marked(401, "not-executed");
 
     let refused = with(&transfer, "variables", json!({ "input": { "amount": 0 } }));
     proxy
@@ -304,6 +295,29 @@ fn failures_are_not_taken_for_transfers() {
 
     let executions = ["stranger", "refused", "made"].map(|key| deployment.rows(key).len());
     assert_eq!(executions, [0, 0, 1]);
+}
+
+#[test]
+fn probe_recovers_a_transfer_for_a_renewed_token_and_for_no_other_user() {
+    let deployment = Deployment::start();
+    let call = persisted("CreateTransfer", TRANSFER);
+    let send = |token| {
+        let request = post("shared", &call).without("Authorization").auth(token);
+        deployment.proxy.send(&request)
+    };
+
+    deployment.api_relay.lose_reply_to(QUERY);
+    send("alice").assert_problem(502, "outcome-unknown", "unknown");
+
+    let other = send("bob").assert_executed(200).json();
+    assert_eq!(other["data"]["createTransfer"]["id"], 1);
+
+    let payload = json!({ "__typename": "Payload", "id": 0, "userErrors": [] });
+    assert_eq!(
+        send("alice-renewed").assert_replayed(200).json(),
+        json!({ "data": { "createTransfer": payload } })
+    );
+    assert_eq!(deployment.rows("shared"), ["0", "1"]);
 }
 
 #[test]

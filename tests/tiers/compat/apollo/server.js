@@ -1,37 +1,45 @@
-// An ordinary Apollo Server without any idempotency handling, and its lookup service.
-// Usage: node server.js API_PORT LOOKUP_PORT
+// An ordinary Apollo Server without any idempotency handling.
+// Usage: node server.js API_PORT CONTROL_PORT
 //
-// The lookup service also has two endpoints for the tests: GET /rows lists the executed mutations, and POST /forget
-// empties the cache of persisted queries.
+// Only the tests use the second port: GET /rows lists the executed mutations, and POST /forget empties the cache of
+// persisted queries.
 
 const http = require("node:http");
 const { ApolloServer } = require("@apollo/server");
 const { startStandaloneServer } = require("@apollo/server/standalone");
 const { GraphQLError } = require("graphql");
 
-const [apiPort, lookupPort] = process.argv.slice(2).map(Number);
+const [apiPort, controlPort] = process.argv.slice(2).map(Number);
 
 const typeDefs = `
   input Details { amount: Int!, reference: String }
   type Payload { id: Int, userErrors: [String!]! }
-  type Query { balance: Int }
+  type Transfer { id: Int!, reference: String }
+  type User { id: ID! }
+  type Query { balance: Int, me: User, transfers(reference: String!): [Transfer!]! }
   type Mutation {
     createTransfer(input: Details!): Payload
     createRefund(input: Details!): Payload
   }
 `;
 
+const USERS_BY_TOKEN = new Map([
+  ["Bearer alice", "alice"],
+  ["Bearer alice-renewed", "alice"],
+  ["Bearer bob", "bob"],
+]);
+
 /** One row for each executed mutation. A row's ID is its index. */
 const rows = [];
 const persistedQueries = new Map();
 
-function insert(_parent, { input }, { key }) {
+function insert(_parent, { input }, { user, key }) {
   if (input.amount <= 0) {
     return { id: null, userErrors: ["the amount must be positive"] };
   }
 
   const id = rows.length;
-  rows.push({ id, key, reference: input.reference });
+  rows.push({ id, user, key, reference: input.reference });
   return { id, userErrors: [] };
 }
 
@@ -39,39 +47,42 @@ function balance() {
   throw new Error("the balance is unavailable");
 }
 
-/** Runs before GraphQL does. The key is read only so that the tests can count its executions. */
-async function authenticate({ req }) {
-  if (req.headers.authorization !== "Bearer alice") {
-    throw new GraphQLError("unknown user", { extensions: { code: "UNAUTHENTICATED", http: { status: 401 } } });
-  }
-  return { key: req.headers["idempotency-key"].replaceAll('"', "") };
+/**
+ * @param {undefined} _parent
+ * @param {{ reference: string }} filter
+ * @param {{ user: string }} context
+ */
+function transfers(_parent, { reference }, { user }) {
+  return rows.filter((row) => row.user === user && row.reference === reference);
 }
 
-function answerLookup(request, response) {
-  const reply = (status, body) => {
-    response.writeHead(status, { "Content-Type": "application/graphql-response+json; charset=utf-8" });
-    response.end(JSON.stringify(body));
-  };
-
-  if (request.url === "/rows") {
-    return reply(200, rows);
+/** Runs before GraphQL does. The key is read only so that the tests can count its executions. */
+async function authenticate({ req }) {
+  const user = USERS_BY_TOKEN.get(req.headers.authorization);
+  if (!user) {
+    throw new GraphQLError("unknown user", { extensions: { code: "UNAUTHENTICATED", http: { status: 401 } } });
   }
+  return { user, key: req.headers["idempotency-key"]?.replaceAll('"', "") };
+}
+
+/**
+ * @param {http.IncomingMessage} request
+ * @param {http.ServerResponse} response
+ */
+function answerTest(request, response) {
   if (request.url === "/forget") {
     persistedQueries.clear();
-    return reply(200, {});
   }
-
-  const row = rows.find(({ reference }) => request.url === `/transfers/${reference}`);
-  if (!row) {
-    return reply(404, {});
-  }
-  reply(200, { data: { createTransfer: { __typename: "Payload", id: row.id, userErrors: [] } } });
+  response.end(JSON.stringify(rows));
 }
 
 async function main() {
   const server = new ApolloServer({
     typeDefs,
-    resolvers: { Query: { balance }, Mutation: { createTransfer: insert, createRefund: insert } },
+    resolvers: {
+      Query: { balance, transfers, me: (_parent, _arguments, { user }) => ({ id: user }) },
+      Mutation: { createTransfer: insert, createRefund: insert },
+    },
     persistedQueries: {
       cache: {
         get: async (hash) => persistedQueries.get(hash),
@@ -85,7 +96,7 @@ async function main() {
   await startStandaloneServer(server, { listen: { host: "127.0.0.1", port: apiPort }, context: authenticate });
 
   // The tests wait for this port, so it opens last.
-  http.createServer(answerLookup).listen(lookupPort, "127.0.0.1");
+  http.createServer(answerTest).listen(controlPort, "127.0.0.1");
 }
 
 main();

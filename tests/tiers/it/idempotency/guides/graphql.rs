@@ -1,49 +1,43 @@
 //! Runs the example file for GraphQL, changing only the addresses.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 
 use serde_json::{Value, json};
 
 use crate::support::{
     client::Req,
-    probe::not_found,
+    port::ReservedPort,
     proxy::Proxy,
     repo::read_repo_file,
     upstream::{Script, Upstream},
 };
 
-/// Starts the example file. The API responds with 200 and the request's `X-Reply`. The lookup
-/// service finds the stamps that the API has received.
-fn start() -> (Upstream, Upstream, Proxy) {
-    let received = Arc::new(Mutex::new(String::new()));
-    let bodies = Arc::clone(&received);
-    let api = Upstream::start(Script::on_request(move |exchange| {
-        exchange.execute();
-        *bodies.lock().unwrap() += str::from_utf8(&exchange.request.body.bytes).unwrap();
-        let reply = exchange.request.header("X-Reply").unwrap().to_owned();
-        exchange.respond(
-            200,
-            &[("Content-Type", "application/json")],
-            reply.as_bytes(),
-        );
-    }));
-    let lookup = Upstream::start(Script::on_request(move |exchange| {
-        let stamp = exchange.request.target.strip_prefix("/transfers/").unwrap();
-        let is_found = received.lock().unwrap().contains(stamp);
+const EXAMPLE: &str = "docs/examples/graphql.toml";
 
-        if is_found {
-            let result = json!({ "data": { "createTransfer": { "id": 1 } } });
-            exchange.respond(200, &[], result.to_string().as_bytes());
+/// Starts an API that answers a mutation with 200 and its `X-Reply`. It also answers the example's
+/// two queries, and finds a transfer for each stamp that a mutation has carried.
+fn start_api() -> Upstream {
+    let references = Mutex::new(Vec::new());
+
+    Upstream::start(Script::on_request(move |exchange| {
+        let call: Value = serde_json::from_slice(&exchange.request.body.bytes).unwrap();
+        let mut references = references.lock().unwrap();
+
+        let reply = if let Some(reply) = exchange.request.header("X-Reply") {
+            exchange.execute();
+            references.push(call["variables"]["input"]["reference"].clone());
+            reply.to_owned()
+        } else if let Some(reference) = call.pointer("/variables/reference") {
+            let transfer = json!({ "id": 1, "reference": reference });
+            let found = Vec::from_iter(references.contains(reference).then_some(transfer));
+            json!({ "data": { "transfers": found } }).to_string()
         } else {
-            not_found(exchange);
-        }
-    }));
-    let file = read_repo_file("docs/examples/graphql.toml")
-        .replace("http://127.0.0.1:9500", &lookup.url());
-    let proxy = Proxy::builder(&api)
-        .route(file.split_once("[[route]]").unwrap().1)
-        .start();
-    (api, lookup, proxy)
+            json!({ "data": { "me": { "id": "a" } } }).to_string()
+        };
+
+        let headers = [("Content-Type", "application/json")];
+        exchange.respond(200, &headers, reply.as_bytes());
+    }))
 }
 
 fn post(path: &str, key: &str, body: &Value, reply: &Value) -> Req {
@@ -56,7 +50,8 @@ fn post(path: &str, key: &str, body: &Value, reply: &Value) -> Req {
 
 #[test]
 fn only_the_named_mutation_is_stamped_and_recovered() {
-    let (api, _lookup, proxy) = start();
+    let api = start_api();
+    let proxy = Proxy::with_printed_file(&api.url(), &read_repo_file(EXAMPLE));
     let error = |code| json!({ "errors": [{ "extensions": { "code": code } }] });
     let body = |name: Option<&str>| {
         json!({
@@ -86,9 +81,39 @@ fn only_the_named_mutation_is_stamped_and_recovered() {
     ] {
         let failing = post("/graphql", key, &body, &error("UNAUTHENTICATED"));
         proxy.send(&failing).assert_executed(200);
-        proxy.send(&failing).assert_replayed(200);
-
         assert_eq!(api.last_request().body.bytes, body.to_string().into_bytes());
+
+        proxy.send(&failing).assert_replayed(200);
         assert_eq!(api.executions(key), 1);
     }
+}
+
+/// Follows the upgrade step for a copy of the example that still has a lookup service.
+#[test]
+fn probe_can_replace_a_lookup_service_but_the_scope_cannot_change() {
+    let example = read_repo_file(EXAMPLE);
+    let routes = &example[example.find("[[route]]").unwrap()..];
+
+    let stopped_service = ReservedPort::new();
+    let old_probe = format!(
+        "unknown = 'probe'\nprobe.upstream = 'http://{}'\nprobe.path = '/transfers/{{stamp}}'",
+        stopped_service.address
+    );
+    let old_file = routes.replace("unknown = \"probe\"", &old_probe);
+
+    let probe = example.lines().filter(|line| line.starts_with("probe."));
+    let new_file = format!("[defaults]\n{}\n{routes}", Vec::from_iter(probe).join("\n"));
+
+    let api = start_api();
+    let proxy = Proxy::with_printed_file(&api.url(), &old_file);
+    let call = json!({ "operationName": "CreateTransfer", "variables": { "input": {} } });
+    let failing = post("/graphql", "k", &call, &json!({ "errors": [{}] }));
+    proxy.send(&failing).assert_marked(200, "unknown");
+
+    let refusal = proxy.reload_command(&example, &[]);
+    assert!(refusal.stderr.contains("changes record IDs"), "{refusal:?}");
+    assert_eq!(proxy.reload_command(&new_file, &[]).code, 0);
+
+    proxy.send(&failing).assert_replayed(200);
+    assert_eq!(api.executions("k"), 1);
 }
