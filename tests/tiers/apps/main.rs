@@ -1,5 +1,5 @@
 //! oncegate in front of unmodified applications: Debian's Redmine, a Django API on PostgreSQL,
-//! Parse Server in [`parse`], and the SOAP and GraphQL servers in
+//! Parse Server in [`parse`], [`zabbix`], [`wordpress`], and the SOAP and GraphQL servers in
 //! [`single_url`]. Run these tests with `tests/run apps`.
 //!
 //! Clients retry until they succeed, while the faults in [`faults`] occur and another user sends
@@ -24,6 +24,8 @@ mod redmine;
 mod shop;
 mod single_url;
 mod visit;
+mod wordpress;
+mod zabbix;
 
 use std::{
     collections::BTreeSet,
