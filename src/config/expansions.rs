@@ -1,7 +1,7 @@
 //! Finds what `${…}` has put in the ID settings, so that no message prints it.
 
 use oncegate_core::{
-    idempotency::policy::json_template::json_string,
+    idempotency::policy::{condition::Condition, json_template::json_string},
     routes::{Expansion, Expansions},
 };
 use toml::{Spanned, de::DeValue};
@@ -101,10 +101,15 @@ fn add_request_parts(name: &str, string: &Interpolated, found: &mut Expansions) 
         found.in_paths.extend(distinct_references(string).map(pair));
     }
 
-    if name == "when" {
+    if name == "when"
+        && let Ok(condition) = expanded.parse::<Condition>()
+    {
         let value = written.split_once('=').map_or(&**written, |parts| parts.1);
-        let condition = expanded.to_lowercase();
-        found.condition_values.insert(condition, value.to_owned());
+
+        // If only the field has a reference, the values that match a pattern are no secret.
+        if condition.pattern().is_none() || value.contains("${") {
+            found.conditions.push((condition, value.to_owned()));
+        }
     }
 
     let is_header_name = name.ends_with(".headers") || name == "key.header";

@@ -8,7 +8,13 @@ use std::{
 use regex::{Captures, RegexBuilder};
 
 use super::PathTemplate;
-use crate::idempotency::{policy::ReferenceSource, record::details::KEPT_PATH};
+use crate::idempotency::{
+    policy::{
+        ReferenceSource,
+        condition::{Condition, Test},
+    },
+    record::{details::KEPT_PATH, reference::ELLIPSIS},
+};
 
 /// The ID settings of a configuration that have a `${…}` reference.
 #[derive(Clone, Default, derive_more::Debug)]
@@ -22,8 +28,8 @@ pub struct Expansions {
     pub in_paths: BTreeMap<String, String>,
     /// What the file has for a header's name, by that name in lowercase.
     pub header_names: HashMap<String, String>,
-    /// What the file has for the value of a `when` condition, by `FIELD=VALUE` in lowercase.
-    pub condition_values: HashMap<String, String>,
+    /// The conditions in any `when`, each with what the file has for its value or pattern.
+    pub conditions: Vec<(Condition, String)>,
 }
 
 /// A text before and after the expansion of its references.
@@ -90,8 +96,11 @@ impl Expansions {
             return filled.or_else(|| self.conceal_path(None, value));
         }
 
-        let condition = format!("{source}={value}").to_lowercase();
-        self.condition_values.get(&condition).cloned()
+        let field = source.parse().ok()?;
+        let (_, written) = self.conditions.iter().find(|(condition, _)| {
+            condition.field.is_same_field(&field) && reveals(value, &condition.test)
+        })?;
+        Some(written.clone())
     }
 
     /// Returns `path` with references in place of their values, or `None` if it has no such value.
@@ -107,6 +116,19 @@ impl Expansions {
             shown = shown.replace(value, reference);
         }
         (shown != path).then_some(shown)
+    }
+}
+
+/// Returns whether `value`, which may have been shortened, shows what `test` requires.
+fn reveals(value: &str, test: &Test) -> bool {
+    match test {
+        Test::Equals(required) => {
+            let (required, value) = (required.to_lowercase(), value.to_lowercase());
+            let start = value.strip_suffix(ELLIPSIS);
+            required == value || start.is_some_and(|start| required.starts_with(start))
+        }
+        Test::Matches(pattern) => value.ends_with(ELLIPSIS) || pattern.matches(value),
+        Test::Present | Test::Absent | Test::Differs(_) | Test::Mismatches(_) => false,
     }
 }
 

@@ -210,8 +210,8 @@ const UNDECIDED_QUERY: &str = "its operation cannot be determined, because a que
      selects it is repeated or malformed";
 
 const UNDECIDED_BODY: &str = "its operation cannot be determined, because a field that names it is \
-     repeated, inside an array or left to a DTD, or the body is malformed, compressed, too large \
-     or in another format";
+     repeated, not text, inside an array or left to a DTD, or the body is malformed, compressed, \
+     too large or in another format";
 
 /// Returns why a request is invalid if some of its `failed` conditions are undecided.
 fn undecided_cause(failed: &[FailedCondition<'_>]) -> InvalidRequest {

@@ -133,8 +133,8 @@ pub(super) fn check_outcome(
             && pattern.matches(UNFORESEEN_ERROR)
         {
             let message = "this pattern also releases the key for errors that it does not name";
-            let hint = "any error can follow a commit, and its retry executes again; name the \
-                        harmless ones, or move this to `unknown_if`";
+            let hint = "any error can follow a commit, and `.+` matches `false` and `0` too; name \
+                        the harmless errors, or move this to `unknown_if`";
             sink.warning(condition.span.clone(), message).hint(hint);
         }
     }
@@ -169,11 +169,11 @@ fn reject_negated(conditions: &[Located<Condition>], sink: &mut Sink) {
 }
 
 fn reject_second_success(release_if: &[Located<Condition>], sink: &mut Sink) {
-    let mut fields = Vec::new();
+    let mut fields: Vec<&FieldSource> = Vec::new();
 
     for condition in negated(release_if) {
         let field = &condition.value.field;
-        if fields.contains(&field) {
+        if fields.iter().any(|earlier| earlier.is_same_field(field)) {
             let message = format!("`release_if` has `!~=` or `!=` twice for `{field}`");
             let hint = "every response differs from one of two values; keep only the one that the \
                         sender accepts, or write one pattern, as in `body!~=ok|done`";

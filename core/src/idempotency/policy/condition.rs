@@ -77,6 +77,13 @@ impl Condition {
             Test::Absent => Ok(!reading.is_present?),
             Test::Equals(value) => Ok(found?.as_ref() == Some(value)),
             Test::Differs(value) => Ok(found?.as_ref() != Some(value)),
+            // An object, an array or a string with an unpaired surrogate has no text to test, but
+            // may contain what the pattern describes.
+            Test::Matches(_) | Test::Mismatches(_)
+                if found == Ok(&None) && reading.is_present == Ok(true) =>
+            {
+                Err(ExtractError::NotText)
+            }
             Test::Matches(pattern) => Ok(found?.as_ref().is_some_and(|text| pattern.matches(text))),
             Test::Mismatches(pattern) => {
                 Ok(found?.as_ref().is_none_or(|text| !pattern.matches(text)))
@@ -84,7 +91,7 @@ impl Condition {
         }
     }
 
-    /// Returns the error of [`holds_for`](Self::holds_for), without the cost of the test.
+    /// Returns the error in the part of `reading` that this condition tests.
     pub(crate) fn error_for(&self, reading: &Reading) -> Option<ExtractError> {
         match self.test {
             Test::Present | Test::Absent => reading.is_present.err(),
@@ -99,7 +106,7 @@ impl Condition {
     ///
     /// The stored ID settings depend on the result, so it must never change.
     pub fn contradicts(&self, other: &Self) -> bool {
-        if self.field != other.field {
+        if !self.field.is_same_field(&other.field) {
             return false;
         }
 
@@ -115,8 +122,11 @@ impl Condition {
 
     /// Returns whether `other` holds whenever this condition does. The result is `false` for two
     /// different patterns.
+    ///
+    /// If their XML paths differ in a `[1]`, `other` may be unreadable instead. That too keeps a
+    /// request from every later route.
     pub(crate) fn implies(&self, other: &Self) -> bool {
-        if self.field != other.field {
+        if !self.field.is_same_field(&other.field) {
             return false;
         }
 
@@ -264,7 +274,9 @@ mod tests {
             ("json:/a~=x|y", r#"{"a": "xy"}"#, Ok(false)),
             ("json:/a~=4..", r#"{"a": 429}"#, Ok(true)),
             ("json:/a~=.*", r#"{"a": ""}"#, Ok(true)),
-            ("json:/a~=.*", r#"{"a": ["x"]}"#, Ok(false)),
+            ("json:/a~=.*", r#"{"a": ["x"]}"#, Err(NotText)),
+            ("json:/a~=.*", r#"{"a": []}"#, Ok(false)),
+            ("json:/a~=.*", r#"{"a": null}"#, Ok(false)),
             ("json:/a~=.*", "{}", Ok(false)),
             ("json:/a!~=.*", "{}", Ok(true)),
             ("json:/a!~=x", r#"{"a": "x"}"#, Ok(false)),

@@ -110,6 +110,8 @@ impl Truth {
 
         match condition.holds(&unlabelled) {
             Ok(false) => Self::False,
+            // A pattern accepts many values, so the sender may read a success in this one.
+            Err(ExtractError::NotText) if condition.pattern().is_some() => Self::Unreadable,
             // The sender cannot read a success there either.
             Ok(true)
             | Err(ExtractError::Malformed | ExtractError::OtherFormat | ExtractError::NotText) => {

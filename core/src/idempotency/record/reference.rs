@@ -8,6 +8,9 @@ use crate::idempotency::{
     policy::ReferenceSource,
 };
 
+/// The end of a value that has been shortened.
+pub(crate) const ELLIPSIS: &str = "…";
+
 /// Returns the references of a request. Omits values that are missing, empty, repeated or
 /// unparsable, and shortens values to [`MAX_VALUE_LEN`] bytes.
 pub fn collect(
@@ -71,8 +74,6 @@ pub fn conceal(references: &mut [Reference], concealed: impl Fn(&str, &str) -> O
 
 /// Ends a shortened value with an ellipsis, so that it is not mistaken for another complete value.
 fn shorten(value: String) -> String {
-    const ELLIPSIS: &str = "…";
-
     if value.len() <= MAX_VALUE_LEN {
         return value;
     }

@@ -3,7 +3,10 @@
 //! A matcher requires texts in some [places](Place) of a request. The index is a trie of these
 //! requirements, and a search follows only those that fit the requirements of its own matcher.
 
-use std::collections::{BTreeMap, HashMap};
+use std::{
+    collections::{BTreeMap, HashMap},
+    hash::{Hash, Hasher},
+};
 
 use crate::{
     idempotency::{FieldSource, policy::condition::Test},
@@ -26,11 +29,27 @@ enum Place<'m> {
     /// A label of the host, counted from the right.
     Label(usize),
     /// The value in `FIELD=VALUE`.
-    Value(&'m FieldSource),
+    Value(Field<'m>),
     /// The pattern in `FIELD~=PATTERN`.
-    Pattern(&'m FieldSource),
+    Pattern(Field<'m>),
     /// The field in `FIELD` or `!FIELD`. The text is empty.
-    Presence(&'m FieldSource),
+    Presence(Field<'m>),
+}
+
+/// A field that equals its other spellings, as `xml:/a/b` does `xml:/a/b[1]`.
+#[derive(Clone, Copy, Eq)]
+struct Field<'m>(&'m FieldSource);
+
+impl PartialEq for Field<'_> {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.is_same_field(other.0)
+    }
+}
+
+impl Hash for Field<'_> {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.0.name().replace("[1]", "").hash(state);
+    }
 }
 
 struct Requirement<'m> {
@@ -79,7 +98,7 @@ impl Matcher {
         }
 
         for condition in &self.when {
-            let field = &condition.field;
+            let field = Field(&condition.field);
             match &condition.test {
                 Test::Equals(value) => require(Place::Value(field), value),
                 Test::Matches(pattern) => require(Place::Pattern(field), pattern.as_str()),

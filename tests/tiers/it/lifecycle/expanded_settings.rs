@@ -159,6 +159,39 @@ fn records_show_references_and_can_be_found_and_resolved() {
 }
 
 #[test]
+fn reference_is_concealed_however_a_condition_compares_it() {
+    let long = "canary".repeat(100);
+    for (condition, reference, secret, value, shown) in [
+        ("xml:/r/t=${S}", "xml:/r/t[1]", "canary", "canary", "${S}"),
+        ("xml:/r/t[1]=${S}", "xml:/r/t", "canary", "canary", "${S}"),
+        ("json:/t~=${S}", "json:/t", "canary|other", "canary", "${S}"),
+        ("json:/t=${S}", "json:/t", &long, &long, "${S}"),
+        ("json:/t~=${S}", "json:/t", "(canary)+", &long, "${S}"),
+        ("json:/${S}~=.+", "json:/t", "t", "public", "public"),
+    ] {
+        let upstream = Upstream::start(execute_and_disconnect());
+        let route = format!(
+            "name = 'pay'\npath = '/pay'\nwhen = ['{condition}']\nreference = ['{reference}']"
+        );
+        let proxy = Proxy::builder(&upstream)
+            .route(&route)
+            .env("S", secret)
+            .start();
+        let body = if reference.starts_with("xml:") {
+            format!("<r><t>{value}</t></r>")
+        } else {
+            json!({ "t": value }).to_string()
+        };
+
+        let response = proxy.send(&Req::post("/pay").auth("a").key("k").body(body));
+        response.assert_problem(502, "outcome-unknown", "unknown");
+
+        assert_eq!(records(&proxy, &[])[0]["references"][reference], shown);
+        expect_concealed(&keys(&proxy, &["list"]).stdout, shown);
+    }
+}
+
+#[test]
 fn probe_gets_the_parameter_of_a_concealed_path() {
     let found = |exchange: &mut Exchange| exchange.respond(200, &[], b"{}");
     let upstream = Upstream::start(by_method(lose_response, found));

@@ -147,6 +147,43 @@ fn pattern_in_unknown_if_takes_precedence_over_a_release() {
 }
 
 #[test]
+fn value_that_a_pattern_cannot_read_never_releases_the_key() {
+    let vetoed = "outcome = { release_if = ['json:/s=fail'], unknown_if = ['json:/m~=.*late.*'] }";
+    let webhook = |field| format!("outcome = ['webhook', {{ release_if = ['{field}!~=OK.*'] }}]");
+
+    for (route, body) in [
+        (vetoed, r#"{"s": "fail", "m": "late \ud83d"}"#),
+        (vetoed, r#"{"s": "fail", "m": ["late"]}"#),
+        (vetoed, r#"{"s": "fail", "m": {"text": "late"}}"#),
+        (&webhook("json:/r"), r#"{"r": "OK\ud800"}"#),
+        (&webhook("json:/r"), r#"{"r": ["OK"]}"#),
+        (&webhook("xml:/r"), "<r>OK<id>7</id></r>"),
+    ] {
+        let upstream = Upstream::start(answer("text/plain", body.as_bytes(), true));
+        let proxy = config(&upstream.url(), &[route]).start();
+        let request = call("pay").key("k");
+
+        proxy.send(&request).assert_marked(200, "unknown");
+        proxy.send(&request);
+        assert_eq!(upstream.executions_total(), 1, "{body}");
+    }
+}
+
+#[test]
+fn value_that_a_pattern_cannot_read_selects_no_route() {
+    let upstream = Upstream::payments();
+    let proxy = config(&upstream.url(), &["when = ['json:/method~=pay.*']"]).start();
+
+    for method in [r#""pay\ud83d""#, r#"["pay"]"#, r#"{"name": "pay"}"#] {
+        let request = call("").key("k").body(format!(r#"{{"method": {method}}}"#));
+        proxy
+            .send(&request)
+            .assert_problem(400, "request-invalid", "not-executed");
+    }
+    assert_eq!(upstream.executions_total(), 0);
+}
+
+#[test]
 fn shadow_route_counts_the_requests_that_match() {
     let upstream = Upstream::payments();
     let route = format!("name = 'pay'\npath = '/rpc'\nmode = 'shadow'\n{MONEY}");
@@ -206,6 +243,25 @@ fn check_reports_a_route_only_if_it_is_certainly_hidden() {
 }
 
 #[test]
+fn first_position_does_not_disguise_a_hidden_route() {
+    for (first, second, is_hidden) in [
+        ("[1]=a", "=a", true),
+        ("=a", "[1]=a", true),
+        ("~=a|b", "[1]=a", true),
+        ("[1]", "=a", true),
+        ("[1]=a", "=b", false),
+        ("[2]=a", "=a", false),
+    ] {
+        let [first, second] = [first, second].map(|test| format!("when = ['xml:/r/p{test}']"));
+
+        let (code, output) = cli(&[&first, &second], &["check"]);
+
+        let actual = (code, output.contains("can never match"));
+        assert_eq!(actual, (0, is_hidden), "{first}, {second}");
+    }
+}
+
+#[test]
 fn check_explains_each_misuse() {
     let ignoring = |field: &str, ignored: &str| {
         format!(
@@ -219,6 +275,17 @@ fn check_explains_each_misuse() {
         ("when = ['json:/a~=.{9999}']", 78, "too complex"),
         ("when = ['json:/a!~=b']", 78, "`!~=` is allowed only"),
         ("when = ['json:/a~=b', 'json:/a=c']", 78, "two values"),
+        ("when = ['xml:/r/p[1]=a', 'xml:/r/p=b']", 78, "two values"),
+        (
+            "outcome = ['webhook', { release_if = ['xml:/r/p[1]!=a', 'xml:/r/p!=b'] }]",
+            78,
+            "twice",
+        ),
+        (
+            "outcome.release_if = ['json:/error~=.+']",
+            0,
+            "`false` and `0`",
+        ),
         ("when = ['header:Op~=a|b']", 0, "this is no pattern"),
         (
             "outcome.release_if = ['body!~=a']",
