@@ -16,8 +16,11 @@ use std::{
     path::Path,
 };
 
-use oncegate_core::idempotency::{RecordId, protocol::claim::Attempt};
-use serde::{Deserialize, Serialize};
+use http::{HeaderMap, header};
+use oncegate_core::idempotency::{
+    RecordId, identity::fingerprint::has_json_type, protocol::claim::Attempt,
+};
+use serde::{Deserialize, Serialize, de::IgnoredAny};
 use serde_json::json;
 use strum::VariantArray;
 
@@ -88,6 +91,8 @@ struct Fields {
     texts: [Option<String>; Field::VARIANTS.len()],
     /// The unknown columns in which the row has a value.
     unknown: Vec<UnknownColumn>,
+    /// Whether the row has a value in the column `header:Content-Type`.
+    has_content_type_header: bool,
 }
 
 #[derive(Debug)]
@@ -128,6 +133,12 @@ pub(super) fn read(file: &Path, default_reason: Option<&str>) -> Result<Rows, Cl
             "warning: the column {column:?} is unknown, so its values are ignored\n"
         ));
     }
+    if let Some(line) = parsed.first_line_with_ignored_type {
+        output::print_stderr(&format!(
+            "warning: a `body` without `content_type`, as on line {line}, is replayed without a \
+             type; `header:Content-Type` describes the request\n"
+        ));
+    }
     if parsed.errors.is_empty() {
         return Ok(parsed.rows.finish());
     }
@@ -153,6 +164,8 @@ struct ParsedFile {
     unlisted_errors: usize,
     /// The names of the unknown columns that have a value.
     ignored_columns: BTreeSet<String>,
+    /// The first row whose body has no type other than `header:Content-Type`.
+    first_line_with_ignored_type: Option<usize>,
     /// The line of each record's verdict, by a hash of its ID. Whole IDs or a hash table would need
     /// much more memory. A collision only refuses the file, and the next run has another hash key.
     verdict_lines: BTreeMap<u64, usize>,
@@ -192,6 +205,16 @@ impl ParsedFile {
                     "this record also has a verdict on line {other}; remove one of them"
                 ));
             }
+        }
+
+        if row.attaches_response() && fields.has_ignored_type() {
+            // Only an export can have this reference, and it has a column `content_type` too.
+            if fields.text(Field::ContentType).is_none() {
+                let message = "`header:Content-Type` describes the request; rename it to \
+                               `content_type` to replay it, or remove it";
+                return Err(message.to_owned());
+            }
+            self.first_line_with_ignored_type.get_or_insert(row.line);
         }
 
         let ignored = fields.unknown.into_iter().map(|column| column.name);
@@ -246,6 +269,12 @@ impl Fields {
         (!text.is_empty()).then_some(text)
     }
 
+    fn has_ignored_type(&self) -> bool {
+        self.has_content_type_header
+            && self.trimmed(Field::Body).is_some()
+            && self.trimmed(Field::ContentType).is_none()
+    }
+
     fn to_row(&self, line: usize, default_reason: Option<&str>) -> Result<Row, String> {
         let id = self
             .trimmed(Field::Id)
@@ -294,6 +323,9 @@ impl Fields {
             reason: Some(reason.to_owned()),
         };
         request.validate()?;
+        if let (Some(body), Some(content_type)) = (body, &request.content_type) {
+            check_json_body(body, content_type)?;
+        }
         if json!(request).to_string().len() > MAX_REQUEST_BYTES {
             return Err(
                 "`body` is too large; the admin API accepts at most 1 MiB per record".to_owned(),
@@ -318,6 +350,22 @@ impl Fields {
         }
         Ok(())
     }
+}
+
+/// Fails if `content_type` is JSON and `body` is not, as when an unquoted comma has cut it short.
+fn check_json_body(body: &str, content_type: &str) -> Result<(), String> {
+    let value = content_type.parse().ok();
+    let headers = HeaderMap::from_iter(value.map(|value| (header::CONTENT_TYPE, value)));
+
+    if has_json_type(&headers)
+        && let Err(error) = serde_json::from_str::<IgnoredAny>(body)
+    {
+        return Err(format!(
+            "`content_type` is JSON, but `body` is not ({error} of the body); in CSV, quote the \
+             cell and write each quote in it as \"\""
+        ));
+    }
+    Ok(())
 }
 
 /// A file without states is about unknown outcomes.
@@ -487,6 +535,30 @@ mod tests {
             (csv("ID2,ATT,executed,99,"), 5, "`status`"),
             (csv("ID2,ATT,not-executed,201,"), 5, "no response"),
             (csv("ID2,ATT,executed,201,\"open\r\nID1,,,,"), 5, "quote"),
+            (
+                csv("ID2,ATT,executed,201,\"a\rID1,ATT,,,b\""),
+                5,
+                "next record",
+            ),
+            (csv(r#"ID2,ATT,executed,201,"{"a":1}""#), 5, "closing"),
+            (
+                "id,attempt,verdict,\"note\nID1,ATT,executed,5\"".to_owned(),
+                1,
+                "next record",
+            ),
+            (
+                "note; id; attempt; verdict\n\"; ID1; ATT; executed\n\"; ID2; ATT; executed"
+                    .to_owned(),
+                2,
+                "next record",
+            ),
+            (
+                r#"[{"id": "ID1", "attempt": "ATT", "verdict": "executed", "status": 201,
+                     "body": "a", "header:content-type": "a/b"}]"#
+                    .to_owned(),
+                1,
+                "rename it",
+            ),
             (csv("ID1,ATT,not-executed,,"), 5, "line 2"),
             (
                 csv(&format!("ID2,ATT,executed,201,{}", "x".repeat(1 << 20))),
@@ -550,6 +622,34 @@ mod tests {
                 .map(|row| (row.line, row.verdict.unwrap().request.body.unwrap()))
                 .collect();
             assert_eq!(actual, expected);
+        }
+    }
+
+    #[test]
+    fn any_correctly_quoted_cell_is_kept() {
+        for (body, content_type) in [
+            (
+                "{\n\"a\": [1,2,3,4,5,6,1e999],\n\"sha256\": \"ID2\"\n}",
+                "application/json",
+            ),
+            ("a,b,c,d,e,sha256\r\n1,2,3,4,5,ID2\r\n", "text/csv"),
+            ("see also\nID2, ATT", ""),
+            ("\"a\",\"\",b\"", "text/plain"),
+            ("{}\n{}", "application/x-ndjson"),
+            ("", "application/json"),
+        ] {
+            let cell = body.replace('"', "\"\"");
+            for delimiter in [",", ";", "\t"] {
+                let header = "id,attempt,verdict,status,body,content_type".replace(',', delimiter);
+                let row = ["ID1", "ATT", "executed", "201", &cell, content_type];
+                let row = row.map(|cell| format!("\"{cell}\"")).join(delimiter);
+
+                let mut rows =
+                    parse_verdicts(&expand(&format!("{header}\n{row}\n")), Some("r")).unwrap();
+
+                let actual = rows.remove(0).verdict.unwrap().request.body;
+                assert_eq!(actual.unwrap_or_default().as_bytes(), expand(body));
+            }
         }
     }
 

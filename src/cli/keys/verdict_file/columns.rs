@@ -73,6 +73,9 @@ pub(super) enum Column {
     Read(Field),
     /// A column of the export that only informs the operator, such as `route` or a reference.
     Exported,
+    /// `header:Content-Type`. It is a reference in an export, but an operator who adds it means the
+    /// type of the response.
+    ContentTypeHeader,
     Unknown(UnknownColumn),
 }
 
@@ -91,6 +94,9 @@ impl Column {
         }
 
         let name = name.trim();
+        if name.eq_ignore_ascii_case("header:content-type") {
+            return Self::ContentTypeHeader;
+        }
         if EXPORTED_NAMES.contains(&normalize(name))
             || name.to_lowercase().parse::<ReferenceSource>().is_ok()
         {

@@ -99,14 +99,49 @@ impl<R: Read> RowReader<R> {
         let line = self.lines.line();
         self.lines.count(text);
 
-        // The parser accepts an unclosed quote, and would read the following rows as part of one
-        // cell. In valid CSV all quotes come in pairs, so an odd number reveals this.
-        if memchr::memchr_iter(b'"', text).count() % 2 == 1 {
-            let message = "a double quote is not closed; write it as \"\" inside a quoted cell";
-            return Err(LineError::new(line, message).into());
-        }
+        check_quotes(text, &cells, self.parser.get_ref().delimiter).map_err(|problem| {
+            let hint = "write a quote as \"\" inside a quoted cell";
+            LineError::new(line, format!("{problem}; {hint}"))
+        })?;
         Ok(Some(CsvRow { line, cells }))
     }
+}
+
+/// Checks the `text` of a row. The parser accepts any stray quote, and would drop it from a `body`,
+/// or read the following rows as part of one cell.
+fn check_quotes(text: &[u8], cells: &csv::ByteRecord, delimiter: u8) -> Result<(), &'static str> {
+    if memchr::memchr_iter(b'"', text).count() % 2 == 1 {
+        return Err("a double quote is not closed");
+    }
+
+    let is_rows = |cell| contains_row(cell, cells.len(), delimiter);
+    if cells.iter().any(is_rows) {
+        return Err("a double quote is not closed before the next record");
+    }
+
+    // An empty part is the middle of an escaped quote.
+    let unquoted_parts = text.split(|&byte| byte == b'"').step_by(2);
+    let mut is_quoted_cell = text.starts_with(b"\"");
+    for part in unquoted_parts.filter(|part| !part.is_empty()) {
+        let rest_of_cell = part.split(|&byte| byte == delimiter).next();
+        if is_quoted_cell && !rest_of_cell.is_none_or(is_blank) {
+            return Err("a cell continues after its closing double quote");
+        }
+        is_quoted_cell = part.ends_with(&[delimiter]);
+    }
+    Ok(())
+}
+
+/// Returns whether `cell` is the text between stray quotes on two rows of `width` cells. It then
+/// has a line end and a whole row of cells, of which one is an attempt. `is_record` would also
+/// match a body with a SHA-256 hash, or a reason that mentions another record.
+fn contains_row(cell: &[u8], width: usize, delimiter: u8) -> bool {
+    let is_attempt = |part| str::from_utf8(part).is_ok_and(|text| text.parse::<Attempt>().is_ok());
+    let parts = cell.split(|byte| [delimiter, b'\r', b'\n'].contains(byte));
+
+    memchr::memchr2(b'\r', b'\n', cell).is_some()
+        && memchr::memchr_iter(delimiter, cell).count() + 1 >= width
+        && parts.map(<[u8]>::trim_ascii).any(is_attempt)
 }
 
 /// Removes the spaces that follow a delimiter outside of quotes. The csv crate would take them for
@@ -274,6 +309,7 @@ fn read_cells(columns: &[Column], record: &csv::ByteRecord) -> Result<Fields, St
                     .map_err(|_| format!("`{field}` is not UTF-8; save the file as UTF-8"))?;
                 fields.set(*field, text.to_owned());
             }
+            Column::ContentTypeHeader => fields.has_content_type_header |= !is_blank(cell),
             Column::Unknown(column) if !is_blank(cell) => fields.unknown.push(column.clone()),
             Column::Unknown(_) | Column::Exported => {}
         }

@@ -145,9 +145,11 @@ impl<'de> Visitor<'de> for Record<'_> {
                 Column::Exported => {
                     members.next_value::<IgnoredAny>()?;
                 }
+                Column::ContentTypeHeader => {
+                    fields.has_content_type_header |= !is_blank(&members.next_value()?);
+                }
                 Column::Unknown(column) => {
-                    let value: Value = members.next_value()?;
-                    if !value.is_null() && value != "" {
+                    if !is_blank(&members.next_value()?) {
                         fields.unknown.push(column);
                     }
                 }
@@ -165,6 +167,10 @@ impl<'de> Visitor<'de> for Record<'_> {
             },
         })
     }
+}
+
+fn is_blank(value: &Value) -> bool {
+    value.is_null() || value == ""
 }
 
 fn set_member(fields: &mut Fields, field: Field, value: Value) -> Result<(), String> {

@@ -192,3 +192,100 @@ fn columns_of_an_export_get_no_warning() {
         assert_eq!(output.stderr, "");
     }
 }
+
+#[test]
+fn stray_quotes_on_two_rows_change_nothing() {
+    let upstream = Upstream::start(execute_and_disconnect());
+    let proxy = proxy_with_unknown_outcome(&upstream);
+    proxy.send(&Req::pay("other"));
+    let before = records(&proxy, &[]);
+    let row = |index: usize, cells: &str| {
+        let [id, attempt] = ["id", "attempt"].map(|name| before[index][name].as_str().unwrap());
+        format!("{id},{attempt},{cells}\n")
+    };
+
+    for (columns, first, second) in [
+        ("reason", "executed,\"", "not-executed,\""),
+        ("reason", "executed,\"see log", "executed,5\" pipe"),
+        ("status,body", "executed,201,\"a", "executed,201,b\""),
+    ] {
+        let text = format!(
+            "id,attempt,verdict,{columns}\n{}{}",
+            row(0, first),
+            row(1, second)
+        );
+        expect_failure(
+            &apply_file(&proxy, &text),
+            2,
+            "line 2: a double quote is not closed",
+        );
+    }
+
+    assert_eq!(records(&proxy, &["--state", "unknown"]).len(), 2);
+    assert_eq!(upstream.executions_total(), 2);
+}
+
+#[test]
+fn json_that_csv_would_damage_is_refused() {
+    let upstream = Upstream::start(execute_and_disconnect());
+    let proxy = proxy_with_unknown_outcome(&upstream);
+    let apply = |cells| apply_executed(&proxy, "status,content_type,body,reason", cells);
+
+    for (cells, error) in [
+        (
+            r#"201,application/json,"{"a":1}",why"#,
+            "line 2: a cell continues",
+        ),
+        (
+            r#"201,application/json,{"a":1,"b":2}"#,
+            "line 2: a cell continues",
+        ),
+        (r#"201,,"{"a":1}",why"#, "line 2: a cell continues"),
+        (
+            "201,Application/X+JSON; v=1,[1,2]",
+            "line 2: `content_type` is JSON",
+        ),
+    ] {
+        expect_failure(&apply(cells), 2, error);
+    }
+
+    expect_summary(
+        &apply(r#"201,application/json,{"a":1},why"#),
+        0,
+        "1 resolved",
+    );
+    let replay = proxy.send(&booked());
+    assert_eq!(replay.assert_replayed(201).text(), r#"{"a":1}"#);
+    assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
+fn header_column_is_not_taken_for_the_type_of_a_response() {
+    let upstream = Upstream::start(execute_and_disconnect());
+    let proxy = Proxy::builder(&upstream)
+        .defaults("reference = ['header:Content-Type']")
+        .start();
+    proxy.send(&booked());
+
+    let output = apply_executed(&proxy, "status,body,header:Content-Type", "201,paid,a/b");
+    expect_failure(&output, 2, "line 2: `header:Content-Type`");
+
+    let export = expect_success(keys(&proxy, &["list", "--format", "csv"]));
+    let export = export.replace(",,application/json,", ",executed,application/json,");
+    let without_response = export.trim_end().strip_suffix(",,,,").unwrap();
+    let file = proxy.config.dir().join("export.csv");
+    let path = file.to_str().unwrap();
+    for (response, is_warned) in [(",,", false), ("201,paid,a/b", false), ("201,paid,", true)] {
+        fs::write(&file, format!("{without_response},{response},checked\n")).unwrap();
+
+        let output = keys(&proxy, &["resolve", "--from", path, "--dry-run"]);
+
+        assert_eq!(
+            output.stderr.contains("as on line 2"),
+            is_warned,
+            "{response}"
+        );
+        expect_success(output);
+    }
+    assert_eq!(upstream.executions_total(), 1);
+}
