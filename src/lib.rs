@@ -19,8 +19,8 @@
 //!   the API.
 //! - [`cli`] loads the [`config`], and [`app`] starts, reloads and stops the other components.
 //!
-//! `docs/architecture.md` has the full module map, the request flow, the record state diagram and
-//! the invariants.
+//! `docs/architecture.md` has the full module map, the request flow, the record states and the
+//! invariants.
 
 #![allow(
     rustdoc::private_intra_doc_links,
