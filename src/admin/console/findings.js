@@ -1,5 +1,6 @@
 // Shows the report's findings, and the four parties to a request.
 
+import { isReadOnly } from "./api.js";
 import { capitalized, element, sentence, withCode } from "./dom.js";
 
 /** Each severity has a mark, so that its color is never the only sign. */
@@ -7,8 +8,8 @@ const MARKS = { note: "i", warning: "!", error: "✕" };
 
 /** The kinds whose next step is a list of records. The link takes the place of the remedy. */
 const LINKS = {
-  unresolved: { href: "#unknown", text: "Review the requests that may have run" },
-  "stored-server-error": { href: "#errors", text: "Review the server errors" },
+  unresolved: { href: "#unknown", text: "the requests that may have run" },
+  "stored-server-error": { href: "#errors", text: "the server errors" },
 };
 
 const mark = (severity) => element("span", { class: "mark", role: "img", "aria-label": severity }, MARKS[severity]);
@@ -28,8 +29,13 @@ export function partyBox({ party, name, fact }, findings) {
   return box;
 }
 
-/** `subject` is the name of the party or the route, if the title needs one. */
+/**
+ * `subject` is the name of the party or the route, if the title needs one. The read-only role gets
+ * the facts, and is asked for no action.
+ */
 export function notice({ kind, severity, has_ended, title, details, remedy }, subject) {
+  if (isReadOnly() && kind === "unresolved") title = title.replace(/ to resolve$/, "");
+
   const node = element(
     "div",
     { class: `notice finding ${severity}`, "data-key": kind },
@@ -39,7 +45,8 @@ export function notice({ kind, severity, has_ended, title, details, remedy }, su
   node.classList.toggle("ended", has_ended);
 
   const link = LINKS[kind];
-  if (link) node.append(element("a", { href: link.href }, link.text));
-  else if (remedy) node.append(element("p", {}, ...sentence(remedy)));
+  if (link)
+    node.append(element("a", { href: link.href }, isReadOnly() ? capitalized(link.text) : `Review ${link.text}`));
+  else if (remedy && !isReadOnly()) node.append(element("p", {}, ...sentence(remedy)));
   return node;
 }

@@ -18,11 +18,18 @@ const WEBHOOK_RESPONSE =
   "For a webhook, give the status 200, with the body if the sender expects one. " +
   "The verdict is final, so you cannot correct the response later.";
 
-/** @type {(duration: string) => string} */
-const keylessExecuted = (duration) =>
-  "On a route without keys, an identical request may be a new order, so the verdict takes no response. " +
-  `Such an order is refused too, for ${duration} after you confirm. ` +
-  "To allow it sooner, tell the customer what you found, and then use `oncegate keys release`.";
+const KEYLESS_EXECUTED =
+  "On a route without keys, an identical request may be a new order, so the verdict takes no response.";
+
+const MAYBE_KEYLESS =
+  "If a request had no key (`request-hash`), its retries get the error response-not-stored, even if you enter " +
+  "a response, because an identical request may be a new order.";
+
+/** @type {(records: ListedRecord[]) => string} */
+const newOrderRefusal = (records) => `Such an order is refused too, for ${retentionText(records)} after you confirm.`;
+
+/** This is only for a route without keys. A released record that has a key lets its retry execute again. */
+const RELEASE_SOONER = "To allow it sooner, tell the customer what you found, and then use `oncegate keys release`.";
 
 const KEYLESS_NOT_EXECUTED =
   "On a route without keys, the next identical request executes, whether it is a retry or a new order.";
@@ -33,6 +40,16 @@ const isWebhook = (record) => record.webhook;
 const isKeyless = (record) => record.keyless;
 /** @type {(verdict: Verdict) => boolean} */
 const takesResponse = ({ records, executed }) => executed && !records.some(isKeyless);
+/** @type {(verdict: Verdict) => boolean} */
+const isImpossible = ({ records, executed }) => executed && records.some(isStoredRejection) && records.some(isKeyless);
+
+/**
+ * Returns whether an identical request may be refused instead of getting the verdict's response. A
+ * route can have both a key and `request-hash`, and only the reference `key` shows which a record
+ * had. A webhook gets the response in both cases.
+ * @type {(record: ListedRecord) => boolean}
+ */
+const mayLackKey = (record) => !isWebhook(record) && !record.references?.key;
 
 /** @type {(executed: boolean) => string} */
 export const verdictName = (executed) => (executed ? "executed" : "not executed");
@@ -54,7 +71,7 @@ export function resetForm(verdict) {
   byId("confirm").className = executed ? "primary" : "primary danger";
 
   byId("webhook-advice").textContent = executed ? webhookAdvice(records) : "";
-  byId("keyless-advice").replaceChildren(...(records.some(isKeyless) ? withCode(keylessAdvice(verdict)) : []));
+  byId("keyless-advice").replaceChildren(...withCode(keylessAdvice(verdict)));
   byId("status-field").hidden = !takesResponse(verdict);
   byId("force-field").hidden = true;
   byId("resolve-error").textContent = "";
@@ -95,10 +112,17 @@ function webhookAdvice(records) {
 }
 
 /** @type {(verdict: Verdict) => string} */
-function keylessAdvice({ records, executed }) {
-  if (!executed) return KEYLESS_NOT_EXECUTED;
+function keylessAdvice(verdict) {
+  const { records, executed } = verdict;
+  if (!executed) return records.some(isKeyless) ? KEYLESS_NOT_EXECUTED : "";
 
-  const advice = keylessExecuted(retentionText(records.filter(isKeyless)));
+  if (takesResponse(verdict)) {
+    const doubtful = records.filter(mayLackKey);
+    return doubtful.length ? `${MAYBE_KEYLESS} ${newOrderRefusal(doubtful)}` : "";
+  }
+
+  let advice = KEYLESS_EXECUTED;
+  if (!isImpossible(verdict)) advice += ` ${newOrderRefusal(records.filter(isKeyless))} ${RELEASE_SOONER}`;
   if (records.every(isKeyless)) return advice;
   return `${advice} To give a response to the records of other routes, mark those separately.`;
 }
@@ -141,10 +165,9 @@ export function updateForm(verdict) {
   byId("status").required = needsStatus || Boolean(body);
   byId("status-optional").hidden = needsStatus;
 
-  const isImpossible = needsResponse && !takesResponse(verdict);
-  byId("confirm").disabled = isImpossible;
+  byId("confirm").disabled = isImpossible(verdict);
 
-  if (isImpossible) byId("consequence").textContent = KEEPS_REJECTION;
+  if (isImpossible(verdict)) byId("consequence").textContent = KEEPS_REJECTION;
   else if (needsResponse && !status) byId("consequence").textContent = NEEDS_RESPONSE;
   else byId("consequence").textContent = consequence(verdict, status, body);
 
@@ -168,8 +191,10 @@ function consequence({ records, executed }, status, body) {
   const content = body ? "the body below" : "an empty body";
   const withoutStatus = byId("status").required ? "the response that you enter" : "the error response-not-stored";
   const reply = status ? `status ${status} with ${content}` : withoutStatus;
+  const hasResponse = status || byId("status").required;
+  const condition = hasResponse && records.some(mayLackKey) ? ", but only if they have a key" : "";
   return (
-    `For ${retentionText(records)}, retries will not reach your API. They will get ${reply}. ` +
+    `For ${retentionText(records)}, retries will not reach your API. They will get ${reply}${condition}. ` +
     "If an operation did not run, it will stay undone. After that time, a retry executes."
   );
 }

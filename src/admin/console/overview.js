@@ -1,6 +1,6 @@
 // The overview page. It lays out the report, whose parts the server has chosen and worded.
 
-import { request, storePermissions } from "./api.js";
+import { isReadOnly, request, storePermissions } from "./api.js";
 import { byId, capitalized, element, relativeTime, routeLabel, sentence, svgElement, withCode } from "./dom.js";
 import { notice, partyBox } from "./findings.js";
 import { recentAnswers } from "./recent.js";
@@ -68,10 +68,11 @@ function showRoutes({ routes, findings }, configured) {
   byId("routes-title").hidden = !cards.length;
 }
 
-function routeCard({ name, mode, card }, { methods, host, path }, findings) {
+function routeCard({ name, mode, card, lost_response }, { methods, host, path }, findings) {
   // A `[defaults]` that is off has no rule to show, and its methods may all belong to a catch-all route.
   const rule = path || mode !== "off" ? `${methods.join(", ")} ${host ?? ""}${path ?? ""}` : "";
   const duplicates = card.duplicates.map((row) => ({ ...row, label: `reached the API again: ${row.label}` }));
+  const facts = card.facts.filter((fact) => !isReadOnly() || fact !== lost_response.remedy);
 
   return element(
     "article",
@@ -79,7 +80,7 @@ function routeCard({ name, mode, card }, { methods, host, path }, findings) {
     element("h3", {}, `${routeLabel(name)} `, element("span", { class: `badge ${mode}` }, mode)),
     element("code", { class: "muted" }, rule),
     ...countsChart([...card.predictions, ...duplicates, ...card.counts]),
-    ...card.facts.map((fact) => element("p", {}, ...sentence(fact))),
+    ...facts.map((fact) => element("p", {}, ...sentence(fact))),
     ...findings.filter((finding) => isRouteNote(finding) && finding.routes[0] === name).map((note) => notice(note)),
   );
 }

@@ -10,7 +10,7 @@ import { listWarning, parseList, pastedList } from "./list.js";
 import { RECORD_PREFIX, displayName, showDetails } from "./record.js";
 import { confirmResolution } from "./resolve.js";
 import { isRecordId, matchingPages, unreadableWarning } from "./search.js";
-import { addRows, listedRecords, removeRows, selectedRecords } from "./table.js";
+import { addRows, listedRecords, markRowsComplete, removeRows, selectedRecords } from "./table.js";
 
 /** A search pauses after this many more rows. Partial matches do not count, as they have their own limit. */
 const ROW_STEP = 1000;
@@ -238,6 +238,7 @@ async function loadMatches(query, signal) {
     showProgress();
   }
 
+  markRowsComplete();
   const records = listedRecords();
   showStatus({
     progress: progress() && `${progress()}. The search has finished.`,

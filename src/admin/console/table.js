@@ -22,6 +22,8 @@ const EXPIRY_WARNING_MS = 3_600_000;
  * `node`, and a `checkbox` if resolvable.
  */
 let rows = [];
+/** Whether the search has read its last page. Until then, an exact match may be missing. */
+let isComplete = false;
 
 export const listedRecords = () => rows.map((row) => row.record);
 
@@ -44,8 +46,14 @@ export function addRows(records) {
   updateSelection();
 }
 
+export function markRowsComplete() {
+  isComplete = true;
+  byId("matches").textContent = matchSummary();
+}
+
 export function removeRows() {
   rows = [];
+  isComplete = false;
   byId("rows").replaceChildren();
   updateSelection();
 }
@@ -136,6 +144,7 @@ function matchSummary() {
   const exact = rows.length - partial;
 
   if (!partial) return "";
+  if (!exact && !isComplete) return "The rows so far have the text only as a part of a reference or ID.";
   if (!exact) return "No row is an exact match. Each has the text only as a part of a reference or ID.";
   const first = exact === 1 ? "row is an exact match" : `${pluralize(exact, "row")} are exact matches`;
   return `The first ${first}. The rest have the text only as a part of a reference or ID.`;

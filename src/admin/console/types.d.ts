@@ -11,6 +11,7 @@ interface ListedRecord {
   expires_at?: string;
   path?: string;
   stamp?: string;
+  references?: Record<string, string>;
   problem?: string;
   webhook?: boolean;
   keyless?: boolean;

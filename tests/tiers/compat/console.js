@@ -641,6 +641,7 @@ const scenarios = {
 
     await chooseInDetails(page, "executed", "basket");
     await expectNoResponse();
+    await waitForText(page, "after you confirm. To allow it sooner");
     await screenshot(page, "keyless");
     await confirmVerdict(page);
     await waitForText(page, "Marked 1 record as executed: basket");
@@ -649,6 +650,7 @@ const scenarios = {
     await chooseInToolbar(page, "executed", "declined");
     await expectNoResponse();
     await waitForText(page, "let its record expire");
+    assert.doesNotMatch(await dialog.innerText(), /after you confirm/);
     assert.ok(await button(page, "Mark 1 record as executed").isDisabled());
     await button(page, "Cancel").click();
 
@@ -701,6 +703,16 @@ const scenarios = {
       assert.equal(await page.getByText("other matches may be missing").count(), order === "42" ? 0 : 1);
       await screenshot(page, `exact-${order}`);
     }
+
+    // Many keys contain "a", and no reference equals it. Only the last page can show that.
+    const resume = await holdRequests(page, /cursor=/);
+    await page.getByLabel("Search").fill("a");
+    await button(page, "Search").click();
+    await page.locator("#rows tr").first().waitFor();
+    assert.doesNotMatch(await page.locator("#matches").textContent(), /No row is an exact match/);
+    resume();
+    await waitForText(page, "The search has finished.");
+    await waitForText(page, "No row is an exact match.");
   },
 
   async manyExactMatches(browser) {
@@ -856,8 +868,50 @@ const scenarios = {
 
     await page.locator(".party.warning[data-key=api]", { hasText: "takes over 2s" }).waitFor();
     assert.deepEqual(await urgentFindings(page), ["! health-check"]);
+    await waitForText(page, "choose a cheaper path");
     await screenshot(page, "frozen-api");
     await expectToFitPhone(page);
+
+    // A probe's remedy is also among the facts of its route.
+    const reader = await open(browser);
+    await reader.route(/\/report$/, async (route) => {
+      const json = await (await route.fetch()).json();
+      const [first] = json.routes;
+      first.listed = true;
+      first.lost_response.remedy = "set probe.total";
+      first.card.facts = ["the probe only confirms executions", first.lost_response.remedy];
+      await route.fulfill({ json });
+    });
+    await signIn(reader, argument);
+    await goTo(reader, "Overview");
+    await reader.locator("#urgent .finding", { hasText: "takes over 2s" }).waitFor();
+    await waitForText(reader, "The probe only confirms executions");
+    assert.doesNotMatch(await reader.locator("#overview-page").innerText(), /choose a cheaper path|probe\.total/);
+  },
+
+  async optionalKey(browser) {
+    const page = await openQueue(browser, 2);
+    const dialog = page.locator("#resolve");
+    const enterResponse = async (reference) => {
+      await chooseInDetails(page, "executed", reference);
+      await page.getByLabel("Status to replay").fill("201");
+      await page.getByLabel("JSON body").fill('{"id": 7}');
+    };
+
+    await enterResponse("basket");
+    const text = await dialog.innerText();
+    assert.match(text, /They will get status 201 with the body below, but only if they have a key\./);
+    assert.match(text, /had no key .* the error response-not-stored, even if you enter a response/);
+    assert.match(text, /a new order\. Such an order is refused too, for 24 hours after you confirm\./);
+    assert.doesNotMatch(text, /keys release/);
+    await screenshot(page, "optional-key");
+    await confirmVerdict(page);
+
+    // The reference `key` shows that this request had one.
+    await enterResponse("order-1");
+    assert.match(await dialog.innerText(), /They will get status 201 with the body below\./);
+    assert.ok(await page.locator("#keyless-advice").isHidden());
+    await confirmVerdict(page);
   },
 
   async shortRetention(browser) {
@@ -1344,6 +1398,8 @@ const scenarios = {
     await allView.waitFor();
 
     await goTo(page, "Overview");
+    await waitForText(page, "1 unknown outcome");
+    assert.doesNotMatch(await page.locator("#overview-page").innerText(), /to resolve|Review/);
     await page.reload();
     await goTo(page, "Records");
     await allView.waitFor();

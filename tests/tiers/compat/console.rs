@@ -662,6 +662,7 @@ fn overview_shows_an_api_that_hangs_while_no_request_arrives() {
     let (upstream, latch) = (Upstream::payments(), Latch::new());
     let proxy = Proxy::builder(&upstream)
         .set("upstream", "health_uri = '/health'")
+        .set("admin", "read_token = 'for-support'")
         .start();
     upstream.wait_requests(1);
     upstream.set_script(Script::on_request({
@@ -669,7 +670,7 @@ fn overview_shows_an_api_that_hangs_while_no_request_arrives() {
         move |_| latch.wait()
     }));
 
-    browse("frozenApi", &proxy, "");
+    browse("frozenApi", &proxy, "for-support");
     latch.open();
 }
 

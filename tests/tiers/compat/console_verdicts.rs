@@ -41,6 +41,27 @@ fn route_without_keys_is_offered_no_response() {
 }
 
 #[test]
+fn route_with_an_optional_key_promises_the_response_only_to_a_key() {
+    let upstream = Upstream::payments();
+    let route = "name = 'checkout'\npath = '/checkout'\nreference = ['json:/order_id', 'key']\n\
+        key = { sources = ['header:Idempotency-Key', 'request-hash'] }";
+    let proxy = Proxy::builder(&upstream).route(route).start();
+    let checkout = || Req::post("/checkout").auth("a");
+    let keyless = checkout().body(r#"{"order_id": "basket"}"#);
+    let keyed = checkout().key("k").body(r#"{"order_id": "order-1"}"#);
+    make_unknown(&proxy, &upstream, &keyless);
+    make_unknown(&proxy, &upstream, &keyed);
+
+    browse("optionalKey", &proxy, "");
+
+    proxy
+        .send(&keyless)
+        .assert_problem(409, "response-not-stored", "executed");
+    assert_eq!(proxy.send(&keyed).assert_replayed(201).json()["id"], 7);
+    assert_eq!(upstream.executions_total(), 2);
+}
+
+#[test]
 fn details_show_the_present_state_or_say_that_they_cannot() {
     let (upstream, redis) = (Upstream::payments(), RedisServer::start());
     let proxy = proxy_with_forty_records(&upstream, &redis, 502);
