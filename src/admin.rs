@@ -217,7 +217,7 @@ impl Admin {
             .collect();
         self.response_rules.store(Arc::new(response_rules));
 
-        let concealer = records::Concealer::new(routes);
+        let concealer = records::Concealer::new(&routes.expansions);
         self.concealer.store(Arc::new(concealer));
     }
 

@@ -30,7 +30,7 @@ mod when;
 
 use std::{cell::OnceCell, cmp::Ordering, collections::HashSet, slice, sync::Arc};
 
-pub use expansions::{Expansion, Expansions};
+pub use expansions::{Expansion, Expansions, Replacer};
 pub use host::HostPattern;
 use http::Method;
 pub use lost_protection::LostProtection;

@@ -90,11 +90,7 @@ async fn show(
     let now = timestamp::now();
     match admin.store.read(&id).await {
         Ok(Some(mut stored)) => {
-            let record = &mut stored.record;
-            admin
-                .concealer
-                .load()
-                .conceal(&record.route, &mut record.details);
+            admin.concealer.load().conceal(&mut stored.record.details);
             Ok(Json(view::details(&admin, &id, &stored, now)).into_response())
         }
         Ok(None) => Err(ActionError::NotFound.into()),

@@ -1,7 +1,7 @@
 //! Finds what `${…}` has put in the ID settings, so that no message prints it.
 
 use oncegate_core::{
-    idempotency::policy::{condition::Condition, json_template::json_string},
+    idempotency::{policy::json_template::json_string, record::reference},
     routes::{Expansion, Expansions},
 };
 use toml::{Spanned, de::DeValue};
@@ -97,18 +97,24 @@ fn add_request_parts(name: &str, string: &Interpolated, found: &mut Expansions) 
     let Expansion { written, expanded } = &string.whole;
 
     if name == "path" {
-        let pair = |part: &Expansion| (part.expanded.clone(), part.written.clone());
+        let pair = |part: &Expansion| (part.expanded.to_lowercase(), part.written.clone());
         found.in_paths.extend(distinct_references(string).map(pair));
     }
 
-    if name == "when"
-        && let Ok(condition) = expanded.parse::<Condition>()
-    {
-        let value = written.split_once('=').map_or(&**written, |parts| parts.1);
+    if name == "when" {
+        let mut add = |expanded: &str, written: &str| {
+            let stored = reference::shorten(expanded.to_owned()).to_lowercase();
+            found.in_conditions.insert(stored, written.to_owned());
+        };
 
-        // If only the field has a reference, the values that match a pattern are no secret.
-        if condition.pattern().is_none() || value.contains("${") {
-            found.conditions.push((condition, value.to_owned()));
+        // A condition's value may have more than the reference, as in `query:hook=v1-${TOKEN}`.
+        let value = expanded.split_once('=').map_or("", |parts| parts.1);
+        let written_value = written.split_once('=').map_or(&**written, |parts| parts.1);
+        for part in distinct_references(string) {
+            add(&part.expanded, &part.written);
+            if value.len() >= MIN_DISTINCT_LENGTH && written_value.contains(&part.written) {
+                add(value, written_value);
+            }
         }
     }
 

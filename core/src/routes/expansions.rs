@@ -5,16 +5,7 @@ use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
 };
 
-use regex::{Captures, RegexBuilder};
-
-use super::PathTemplate;
-use crate::idempotency::{
-    policy::{
-        ReferenceSource,
-        condition::{Condition, Test},
-    },
-    record::{details::KEPT_PATH, reference::ELLIPSIS},
-};
+use regex::{Captures, Regex, RegexBuilder};
 
 /// The ID settings of a configuration that have a `${…}` reference.
 #[derive(Clone, Default, derive_more::Debug)]
@@ -24,12 +15,12 @@ pub struct Expansions {
     pub settings: BTreeSet<String>,
     /// The texts that must not be printed.
     pub texts: Vec<Expansion>,
-    /// The references in any `path`, by their values. Short values are left out.
+    /// The references in any `path`, by their values in lowercase. Short values are left out.
     pub in_paths: BTreeMap<String, String>,
+    /// The same for any `when`, with each value as a record's reference would have it.
+    pub in_conditions: BTreeMap<String, String>,
     /// What the file has for a header's name, by that name in lowercase.
     pub header_names: HashMap<String, String>,
-    /// The conditions in any `when`, each with what the file has for its value or pattern.
-    pub conditions: Vec<(Condition, String)>,
 }
 
 /// A text before and after the expansion of its references.
@@ -42,93 +33,64 @@ pub struct Expansion {
 }
 
 impl Expansions {
-    /// Returns `message` with each expanded text replaced by what the file has in its place. Case
-    /// is ignored, because header and host names are printed in lowercase.
+    /// Returns `message` with each expanded text replaced by what the file has in its place.
     pub fn conceal(&self, message: &str) -> String {
-        // The first alternative that matches wins, and one text can be the start of another.
-        let mut texts: Vec<&Expansion> = self.texts.iter().collect();
-        texts.retain(|text| !text.expanded.is_empty());
-        texts.sort_by_key(|text| Reverse(text.expanded.len()));
-        if texts.is_empty() {
-            return message.to_owned();
-        }
-
-        let groups: Vec<String> = texts
-            .iter()
-            .map(|text| format!("({})", regex::escape(&text.expanded)))
-            .collect();
-        let pattern = RegexBuilder::new(&groups.join("|"))
-            .case_insensitive(true)
-            .size_limit(usize::MAX)
-            .build()
-            .expect("invariant: escaped text is a valid pattern");
-
-        let written = |found: &Captures<'_>| {
-            let mut groups = found.iter().skip(1).zip(&texts);
-            let matched = groups.find_map(|(group, text)| group.map(|_| text.written.as_str()));
-            matched.unwrap_or_default()
-        };
-        pattern.replace_all(message, written).into_owned()
+        Replacer::new(self.texts.clone()).replace(message)
     }
 
     /// Returns the name of a header as the file has it, if a reference has produced it.
     pub fn conceal_header<'a>(&'a self, name: &'a str) -> &'a str {
         self.header_names.get(name).map_or(name, String::as_str)
     }
-
-    /// Returns what a record shows for its reference from `source`, or `None` if that is `value`.
-    /// `template` is the `path` of the record's route, if that still exists.
-    ///
-    /// Unlike [`Self::conceal`], this leaves alone a value that merely contains an expanded text,
-    /// because an operator who looks up a changed order number would not find the order.
-    pub fn conceal_reference(
-        &self,
-        template: Option<&PathTemplate>,
-        source: &str,
-        value: &str,
-    ) -> Option<String> {
-        if self.settings.is_empty() {
-            return None;
-        }
-
-        if source == KEPT_PATH || source == ReferenceSource::Path.to_string() {
-            let filled = template.and_then(|template| template.conceal_recorded(value));
-            return filled.or_else(|| self.conceal_path(None, value));
-        }
-
-        let field = source.parse().ok()?;
-        let (_, written) = self.conditions.iter().find(|(condition, _)| {
-            condition.field.is_same_field(&field) && reveals(value, &condition.test)
-        })?;
-        Some(written.clone())
-    }
-
-    /// Returns `path` with references in place of their values, or `None` if it has no such value.
-    pub fn conceal_path(&self, template: Option<&PathTemplate>, path: &str) -> Option<String> {
-        if let Some(filled) = template.and_then(|template| template.conceal_match(path)) {
-            return Some(filled);
-        }
-
-        // A request that narrowly misses its route has the value too. In reverse order, a value
-        // comes before those that it starts with.
-        let mut shown = path.to_owned();
-        for (value, reference) in self.in_paths.iter().rev() {
-            shown = shown.replace(value, reference);
-        }
-        (shown != path).then_some(shown)
-    }
 }
 
-/// Returns whether `value`, which may have been shortened, shows what `test` requires.
-fn reveals(value: &str, test: &Test) -> bool {
-    match test {
-        Test::Equals(required) => {
-            let (required, value) = (required.to_lowercase(), value.to_lowercase());
-            let start = value.strip_suffix(ELLIPSIS);
-            required == value || start.is_some_and(|start| required.starts_with(start))
-        }
-        Test::Matches(pattern) => value.ends_with(ELLIPSIS) || pattern.matches(value),
-        Test::Present | Test::Absent | Test::Differs(_) | Test::Mismatches(_) => false,
+/// Replaces expanded texts by what the file has in their place. Case is ignored, because header and
+/// host names are printed in lowercase.
+#[derive(Default)]
+pub struct Replacer {
+    texts: Vec<Expansion>,
+    /// Has one group for each of `texts`, or is `None` if there are none.
+    pattern: Option<Regex>,
+}
+
+impl Replacer {
+    /// Prepares the replacement of `texts`.
+    pub fn new(mut texts: Vec<Expansion>) -> Self {
+        // The first alternative that matches wins, and one text can be the start of another.
+        texts.retain(|text| !text.expanded.is_empty());
+        texts.sort_by_key(|text| Reverse(text.expanded.len()));
+
+        let groups: Vec<String> = texts
+            .iter()
+            .map(|text| format!("({})", regex::escape(&text.expanded)))
+            .collect();
+        let pattern = (!groups.is_empty()).then(|| {
+            RegexBuilder::new(&groups.join("|"))
+                .case_insensitive(true)
+                .size_limit(usize::MAX)
+                .build()
+                .expect("invariant: escaped text is a valid pattern")
+        });
+        Self { texts, pattern }
+    }
+
+    /// Returns whether there is nothing to replace.
+    pub fn is_empty(&self) -> bool {
+        self.texts.is_empty()
+    }
+
+    /// Returns `message` with each of the texts replaced.
+    pub fn replace(&self, message: &str) -> String {
+        let Some(pattern) = &self.pattern else {
+            return message.to_owned();
+        };
+
+        let written = |found: &Captures<'_>| {
+            let mut groups = found.iter().skip(1).zip(&self.texts);
+            let matched = groups.find_map(|(group, text)| group.map(|_| text.written.as_str()));
+            matched.unwrap_or_default()
+        };
+        pattern.replace_all(message, written).into_owned()
     }
 }
 

@@ -1,7 +1,5 @@
 //! Path templates: the `path` setting of a route, and how it matches a [canonical] request path.
 
-mod conceal;
-
 use std::{cmp::Ordering, iter};
 
 use percent_encoding::percent_decode_str;

@@ -1,64 +1,59 @@
-//! Keeps what `${…}` has put in an ID setting out of the records that the API shows and searches.
+//! Keeps what `${…}` has put in a `path` or `when` out of the records that the API shows.
 //!
-//! A record is concealed when it is written, unless an older release wrote it, or its route had the
-//! value as a literal then.
+//! A stored record has what the client sent. What is shown depends only on that value, apart from
+//! its case and padding, and not on the record's route or age. Records that share a reference thus
+//! still do, which the check before a verdict relies on.
 
-use std::{collections::HashMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc};
 
 use oncegate_core::{
-    idempotency::{
-        RouteName,
-        record::{
-            details::{References, RequestDetails},
-            reference,
-        },
-    },
-    routes::{Expansions, PathTemplate, RouteTable},
+    idempotency::record::details::{References, RequestDetails},
+    routes::{Expansion, Expansions, Replacer},
 };
-
-use super::search::Search;
 
 #[derive(Default)]
 pub(in crate::admin) struct Concealer {
-    expansions: Expansions,
-    templates: HashMap<RouteName, PathTemplate>,
+    in_paths: Replacer,
+    in_conditions: BTreeMap<String, String>,
 }
 
 impl Concealer {
-    pub(in crate::admin) fn new(routes: &RouteTable) -> Self {
-        let templates = routes
-            .all()
-            .map(|route| (route.name.clone(), route.matcher.path.clone()));
+    pub(in crate::admin) fn new(expansions: &Expansions) -> Self {
+        let in_paths = expansions.in_paths.iter();
+        let in_paths = in_paths.map(|(expanded, written)| Expansion {
+            written: written.clone(),
+            expanded: expanded.clone(),
+        });
 
         Self {
-            expansions: routes.expansions.clone(),
-            templates: templates.collect(),
+            in_paths: Replacer::new(in_paths.collect()),
+            in_conditions: expansions.in_conditions.clone(),
         }
     }
 
-    /// Conceals the references in the `details` of a record of `route`.
-    pub(super) fn conceal(&self, route: &RouteName, details: &mut Option<Arc<RequestDetails>>) {
-        if !self.expansions.settings.is_empty()
+    /// Conceals the path and the references in the `details` of a record.
+    pub(super) fn conceal(&self, details: &mut Option<Arc<RequestDetails>>) {
+        if !(self.in_paths.is_empty() && self.in_conditions.is_empty())
             && let Some(details) = details
             && let References::Plain(references) = &mut Arc::make_mut(details).references
         {
-            let template = self.templates.get(route);
-            reference::conceal(references, |source, value| {
-                self.expansions.conceal_reference(template, source, value)
-            });
+            for reference in references {
+                reference.value = self.shown(&reference.value);
+            }
         }
     }
 
-    /// Returns the search for `text` as a record of `route` would show it, if it is a path
-    /// and that differs.
+    /// Returns what a record shows for `value`.
     ///
-    /// A path from the API's own log thus finds its record. A part of a secret finds nothing, or a
-    /// reader could guess it character by character.
-    pub(super) fn conceal_search(&self, route: &RouteName, text: &str) -> Option<Search> {
-        let path = Some(text.trim()).filter(|text| text.starts_with('/'))?;
-        let shown = self
-            .expansions
-            .conceal_path(self.templates.get(route), path)?;
-        Some(Search::new(&shown))
+    /// Only a path is changed in part. An operator who looks up a changed order number would not
+    /// find the order.
+    pub(super) fn shown(&self, value: &str) -> String {
+        let trimmed = value.trim();
+
+        match self.in_conditions.get(&trimmed.to_lowercase()) {
+            Some(written) => written.clone(),
+            None if trimmed.starts_with('/') => self.in_paths.replace(value),
+            None => value.to_owned(),
+        }
     }
 }

@@ -52,8 +52,9 @@ pub(super) async fn page(
     let mut limit = check_limit(query.limit)?;
     let statuses = Statuses::parse(query.status.iter().flat_map(|list| list.split(',')))?;
     let period = Period::new(query.older_than, query.newer_than)?;
-    let text = query.search.as_deref().unwrap_or_default();
-    let search = Search::new(text);
+
+    // Records are compared as they are shown, or a reader could guess a secret letter by letter.
+    let search = Search::new(&concealer.shown(query.search.as_deref().unwrap_or_default()));
     if needs_status(query) {
         // Reading more responses, if they are large, could outlast the client's timeout.
         limit = limit.min(DEFAULT_LIMIT);
@@ -87,13 +88,11 @@ pub(super) async fn page(
 
         let (mut exact_entries, mut partial_entries) = (Vec::new(), Vec::new());
         for mut entry in matching {
-            let mut concealed_search = None;
             if let Ok(summary) = &mut entry.summary {
-                concealer.conceal(&summary.route, &mut summary.details);
-                concealed_search = concealer.conceal_search(&summary.route, text);
+                concealer.conceal(&mut summary.details);
             }
 
-            match matches_query(query, concealed_search.as_ref().unwrap_or(&search), &entry) {
+            match matches_query(query, &search, &entry) {
                 Some(Match::Exact) => exact_entries.push(entry),
                 Some(Match::Partial) => partial_entries.push(entry),
                 None => {}

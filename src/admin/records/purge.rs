@@ -203,7 +203,7 @@ impl<'a> Purge<'a> {
             return Ok(None);
         }
 
-        self.concealer.conceal(&summary.route, &mut summary.details);
+        self.concealer.conceal(&mut summary.details);
         let mut info = view::info(id, &summary, timestamp::now());
         info.status = response.status.map(u16::from);
         Ok(Some(info))

@@ -318,6 +318,9 @@ fn read_identity(
     Ok(UpstreamIdentity::new(&id.map_err(AuthError::failed)?))
 }
 
+/// Stands for the field in the log, because `${…}` may have put a secret in its name.
+const ID_FIELD: &str = "the field in `forward_auth.identity`";
+
 fn extract_id(source: &FieldSource, head: &response::Parts, body: &[u8]) -> Result<String, String> {
     let message = Message {
         headers: &head.headers,
@@ -327,9 +330,9 @@ fn extract_id(source: &FieldSource, head: &response::Parts, body: &[u8]) -> Resu
     match source.extract(&message) {
         Ok(Some(id)) if !id.trim().is_empty() => Ok(id),
         Ok(_) => Err(format!(
-            "{source} is missing, null or empty in the response"
+            "{ID_FIELD} is missing, null or empty in the response"
         )),
-        Err(error) => Err(format!("cannot read {source} from the response: {error}")),
+        Err(error) => Err(format!("cannot read {ID_FIELD} from the response: {error}")),
     }
 }
 
@@ -344,7 +347,7 @@ fn extract_ascii_id(
 ) -> Result<String, String> {
     let cause = match extract_id(source, head, lossy_body.as_bytes()) {
         Ok(id) if id.is_ascii() => return Ok(id),
-        Ok(_) => format!("{source} is not ASCII"),
+        Ok(_) => format!("{ID_FIELD} is not ASCII"),
         Err(cause) => cause,
     };
     Err(format!(

@@ -181,12 +181,6 @@ fn collect_details(
         references.push(reference::kept_path(head.uri.path()));
     }
 
-    // A later configuration may no longer know which values are secret.
-    let expansions = &context.config.routes.expansions;
-    reference::conceal(&mut references, |source, value| {
-        expansions.conceal_reference(Some(&route.matcher.path), source, value)
-    });
-
     let method = (head.method.as_str().len() <= MAX_METHOD_LEN).then(|| head.method.clone());
 
     Arc::new(RequestDetails {

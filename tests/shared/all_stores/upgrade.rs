@@ -8,7 +8,6 @@ use crate::support::{
     admin::{expect_problem, expect_transition, get, id_of, list_all, resolve, single_record},
     backend::{Backend, each_durable_store},
     client::Req,
-    keys::records,
     postgres::POSTGRES_ADDITIONS,
     proxy::{ProxyBuilder, run_cli_in, stop},
     scripts::execute_and_disconnect,
@@ -24,7 +23,6 @@ each_durable_store! {
     settings_for_a_newer_reader_prevent_a_start => newer_settings;
     secret_that_an_older_release_stored_is_replaced_by_its_digest => stored_secret;
     texts_that_an_older_release_stored_are_not_printed => unmarked_texts;
-    path_that_an_older_release_recorded_is_concealed => recorded_path;
 }
 
 const LATER_FIELD: &[u8] = b"\x0ba new field";
@@ -346,33 +344,4 @@ fn unmarked_texts(backend: &Backend) {
     stop(base.clone().route(&route("canary", "POST")).start());
     let (_, log) = with_literals.start_expecting_exit();
     assert!(log.contains("/pay/canary"), "{log}");
-}
-
-fn recorded_path(backend: &Backend) {
-    let upstream = Upstream::start(execute_and_disconnect());
-    let with_path =
-        |text: &str| format!("name = 'pay'\npath = '/pay/{text}/{{id}}'\nreference = ['path']");
-    let base = backend.proxy(&upstream);
-
-    // An older release has recorded an expanded value as this one records a literal one.
-    let proxy = base.clone().route(&with_path("canary")).start();
-    let response = proxy.send(&Req::post("/pay/canary/42").auth("a").key("k"));
-    response.assert_problem(502, "outcome-unknown", "unknown");
-    stop(proxy);
-
-    for value in ["canary", "rotated"] {
-        let config = base.clone().route(&with_path("${V}")).env("V", value);
-        let proxy = config.start();
-
-        let listed = records(&proxy, &["--search", &format!("/pay/{value}/42")]);
-        assert_eq!(listed.len(), 1);
-        let shown = get(&proxy, &format!("/records/{}", id_of(&listed[0]))).json();
-        for record in [&listed[0], &shown] {
-            assert_eq!(record["path"], "/pay/${V}/42");
-            assert_eq!(record["references"]["path"], "/pay/${V}/42");
-        }
-        assert_eq!(records(&proxy, &["--search", "cana"]).len(), 0);
-        stop(proxy);
-    }
-    assert_eq!(upstream.executions_total(), 1);
 }

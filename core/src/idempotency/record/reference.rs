@@ -8,9 +8,6 @@ use crate::idempotency::{
     policy::ReferenceSource,
 };
 
-/// The end of a value that has been shortened.
-pub(crate) const ELLIPSIS: &str = "…";
-
 /// Returns the references of a request. Omits values that are missing, empty, repeated or
 /// unparsable, and shortens values to [`MAX_VALUE_LEN`] bytes.
 pub fn collect(
@@ -63,17 +60,10 @@ pub fn kept_path(path: &str) -> Reference {
     }
 }
 
-/// Replaces each value for which `concealed`, given its source and itself, returns another.
-pub fn conceal(references: &mut [Reference], concealed: impl Fn(&str, &str) -> Option<String>) {
-    for reference in references {
-        if let Some(value) = concealed(&reference.source, &reference.value) {
-            reference.value = shorten(value);
-        }
-    }
-}
-
 /// Ends a shortened value with an ellipsis, so that it is not mistaken for another complete value.
-fn shorten(value: String) -> String {
+pub fn shorten(value: String) -> String {
+    const ELLIPSIS: &str = "…";
+
     if value.len() <= MAX_VALUE_LEN {
         return value;
     }

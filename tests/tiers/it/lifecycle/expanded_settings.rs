@@ -108,24 +108,21 @@ fn stored_value_stays_concealed_when_its_reference_is_removed() {
 #[test]
 fn records_show_references_and_can_be_found_and_resolved() {
     let upstream = Upstream::start(execute_and_disconnect());
-    let base = Backend::Embedded
-        .proxy(&upstream)
-        .defaults("reference = ['path', 'query:hook', 'query:order']");
-    let config = base
-        .clone()
+    let proxy = Proxy::builder(&upstream)
+        .defaults("reference = ['path', 'query:hook', 'query:order']")
         .route("name = 'pay'\npath = '/pay/${V}/{id}'\nwhen = ['query:hook=${T}']")
         .env("V", "canary-path")
-        .env("T", "t1");
-    let proxy = config.start();
+        .env("T", "canary-hook")
+        .start();
 
-    // The second request has another spelling, and the third misses the route.
+    // The second and third requests miss the route.
     let request = |path: &str| {
-        let target = format!("{path}?hook=t1&order=t1");
+        let target = format!("{path}?hook=canary-hook&order=7");
         Req::post(&target).auth("a").key(path)
     };
     for (path, shown) in [
         ("/pay/canary-path/41", "/pay/${V}/41"),
-        ("//pay/canary%2Dpath/42", "/pay/${V}/42"),
+        ("/pay/CANARY-PATH/42", "/pay/${V}/42"),
         ("/pay/canary-path/43/x", "/pay/${V}/43/x"),
     ] {
         let response = proxy.send(&request(path));
@@ -137,14 +134,13 @@ fn records_show_references_and_can_be_found_and_resolved() {
             assert_eq!(found[0]["path"], shown);
             assert_eq!(
                 found[0]["references"],
-                json!({"path": shown, "query:hook": "${T}", "query:order": "t1"})
+                json!({"path": shown, "query:hook": "${T}", "query:order": "7"})
             );
         }
     }
-    stop(proxy);
+    assert_eq!(records(&proxy, &["--search", "canary-hook"]).len(), 3);
+    assert_eq!(records(&proxy, &["--search", "canary"]).len(), 0);
 
-    // The records stay concealed without their route.
-    let proxy = base.start();
     let mut rows = records(&proxy, &["--search", "/pay/${V}/41"]);
     let id = rows[0]["id"].as_str().unwrap();
     expect_concealed(&keys(&proxy, &["show", id]).stdout, "/pay/${V}/41");
@@ -159,36 +155,109 @@ fn records_show_references_and_can_be_found_and_resolved() {
 }
 
 #[test]
-fn reference_is_concealed_however_a_condition_compares_it() {
+fn shared_reference_is_found_however_the_file_spelled_its_value() {
+    let upstream = Upstream::start(execute_and_disconnect());
+    let base = Backend::Embedded
+        .proxy(&upstream)
+        .defaults("reference = ['path']")
+        .env("A", "canary-path")
+        .env("B", "canary-path");
+    let start = |value: &str| {
+        let route = format!("name = 'pay'\npath = '/pay/{value}/{{id}}'");
+        base.clone().route(&route).start()
+    };
+    let request = |caller| Req::post("/pay/canary-path/7").auth(caller).key("k");
+
+    let proxy = start("${A}");
+    assert_eq!(proxy.send(&request("alice")).status, 502);
+    stop(proxy);
+
+    for value in ["${B}", "canary-path"] {
+        let proxy = start(value);
+        assert_ne!(proxy.send(&request("bob")).status, 201);
+
+        let mut rows = records(&proxy, &["--search", "/pay/canary-path/7"]);
+        assert_eq!(rows.len(), 2, "{value}");
+        rows.truncate(1);
+        rows[0]["verdict"] = json!("executed");
+        rows[0]["status"] = json!(201);
+        rows[0]["body"] = json!("a receipt");
+        let output = apply_verdicts(&proxy, &rows, &[]);
+        let printed = output.stdout + &output.stderr;
+        assert!(printed.contains("has the same reference"), "{printed}");
+        stop(proxy);
+    }
+    assert_eq!(upstream.executions_total(), 2);
+}
+
+#[test]
+fn record_never_shows_a_path_that_was_not_sent() {
+    let upstream = Upstream::start(execute_and_disconnect());
+    let base = Backend::Embedded.proxy(&upstream);
+    let with_shop = |path: &str, shop: &str| {
+        let route = format!("name = 'pay'\npath = '{path}'");
+        base.clone().route(&route).env("SHOP", shop).start()
+    };
+
+    let proxy = with_shop("/${SHOP}/{id}", "shop-berlin");
+    let request = Req::post("/shop-berlin/42").auth("a").key("k");
+    assert_eq!(proxy.send(&request).status, 502);
+    stop(proxy);
+
+    for path in ["/${SHOP}/{id}", "/v2/${SHOP}/orders/{id}"] {
+        let proxy = with_shop(path, "shop-madrid");
+
+        let found = records(&proxy, &["--search", "/shop-berlin/42"]);
+        assert_eq!(found[0]["path"], "/shop-berlin/42");
+        assert_eq!(records(&proxy, &["--search", "/shop-madrid/42"]).len(), 0);
+        stop(proxy);
+    }
+    assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
+fn reference_is_concealed_if_it_is_the_whole_value_of_a_condition() {
     let long = "canary".repeat(100);
-    for (condition, reference, secret, value, shown) in [
-        ("xml:/r/t=${S}", "xml:/r/t[1]", "canary", "canary", "${S}"),
-        ("xml:/r/t[1]=${S}", "xml:/r/t", "canary", "canary", "${S}"),
-        ("json:/t~=${S}", "json:/t", "canary|other", "canary", "${S}"),
-        ("json:/t=${S}", "json:/t", &long, &long, "${S}"),
-        ("json:/t~=${S}", "json:/t", "(canary)+", &long, "${S}"),
-        ("json:/${S}~=.+", "json:/t", "t", "public", "public"),
+    for (condition, secret, value, shown) in [
+        ("json:/t=${S}", "canary-1", "canary-1", "${S}"),
+        ("json:/t=v1.${S}", "canary-1", "v1.canary-1", "v1.${S}"),
+        ("json:/t~=${S}|x", "canary-1", "canary-1", "${S}"),
+        ("json:/t=${S}", &long, &long, "${S}"),
+        ("json:/t~=${S}.+", "order-no", "order-no-7", "order-no-7"),
     ] {
         let upstream = Upstream::start(execute_and_disconnect());
-        let route = format!(
-            "name = 'pay'\npath = '/pay'\nwhen = ['{condition}']\nreference = ['{reference}']"
-        );
+        let route =
+            format!("name = 'pay'\npath = '/pay'\nwhen = ['{condition}']\nreference = ['json:/t']");
         let proxy = Proxy::builder(&upstream)
             .route(&route)
             .env("S", secret)
             .start();
-        let body = if reference.starts_with("xml:") {
-            format!("<r><t>{value}</t></r>")
-        } else {
-            json!({ "t": value }).to_string()
-        };
+        let body = json!({ "t": value }).to_string();
 
         let response = proxy.send(&Req::post("/pay").auth("a").key("k").body(body));
         response.assert_problem(502, "outcome-unknown", "unknown");
 
-        assert_eq!(records(&proxy, &[])[0]["references"][reference], shown);
+        assert_eq!(records(&proxy, &[])[0]["references"]["json:/t"], shown);
         expect_concealed(&keys(&proxy, &["list"]).stdout, shown);
     }
+}
+
+#[test]
+fn failed_lookup_is_logged_without_the_name_of_its_field() {
+    let answer = |exchange: &mut Exchange| exchange.respond(200, &[], b"{}");
+    let upstream = Upstream::start(Script::on_request(answer));
+    let proxy = Proxy::builder(&upstream)
+        .route(
+            "name = 'pay'\npath = '/pay'\nscope = ['forward-auth']\n\
+             forward_auth = { request = 'GET /me', identity = 'json:/${I}' }",
+        )
+        .env("I", "canary")
+        .start();
+
+    proxy.send(&Req::post("/pay").auth("a").key("k"));
+
+    proxy.wait_log_text("is missing, null or empty");
+    expect_concealed(&proxy.log_text(), "forward_auth.identity");
 }
 
 #[test]
