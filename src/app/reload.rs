@@ -181,13 +181,14 @@ impl App {
             | Location::Sentinel(_)
             | Location::Cluster(_) => (&in_use.namespace, &new.store.hash_key),
         };
-        let after_restart = IdSettings::new(&new.routes, namespace, hash_key);
+        let has_changed = *namespace != in_use.namespace || hash_key.id() != in_use.hash_key.id();
+        let after_restart = has_changed.then(|| IdSettings::new(&new.routes, namespace, hash_key));
 
         // Until a restart, the new routes run with the namespace and hash key in use.
         let after_reload = IdSettings::new(&new.routes, &in_use.namespace, &in_use.hash_key);
 
         id_check
-            .reload(after_reload, &after_restart, accept_change)
+            .reload(after_reload, after_restart, accept_change)
             .await
             .map_err(ReloadError::from)
     }

@@ -12,7 +12,7 @@ use toml::{
 
 use super::{
     file::{ConfigFile, Route},
-    schema::{SCHEMA, defaults_toml, route_schema},
+    schema::{SCHEMA, defaults_schema, defaults_toml, route_schema},
     sink::Sink,
     value::NO_SPAN,
 };
@@ -22,7 +22,7 @@ const REPLACING_TABLES: [&str; 5] = ["match", "from_body", "body", "response", "
 
 /// Returns a configuration in which every key has its built-in default.
 pub(super) fn default_file() -> ConfigFile {
-    deserialize(&FILE_DEFAULTS).expect("declared defaults are valid")
+    deserialize(FILE_DEFAULTS.clone()).expect("declared defaults are valid")
 }
 
 /// Deserializes a tree whose invalid values are rejected in `sink`. They are replaced by their
@@ -34,7 +34,7 @@ pub(super) fn deserialize_file(root: &DeValue<'_>, sink: &mut Sink) -> Result<Co
     let mut sections = root.as_table().cloned().unwrap_or_default();
     sections.remove("route");
     let sections = merge(&sections, &FILE_DEFAULTS, sink);
-    let mut file: ConfigFile = deserialize(&sections)?;
+    let mut file: ConfigFile = deserialize(sections.clone())?;
 
     // A route inherits `[defaults]`, and the built-in defaults of the keys that only routes have.
     let mut inherited: DeTable<'_> = ROUTE_DEFAULTS.clone();
@@ -42,22 +42,25 @@ pub(super) fn deserialize_file(root: &DeValue<'_>, sink: &mut Sink) -> Result<Co
         inherited.extend(defaults.clone());
     }
 
+    let rule_keys = &defaults_schema()["properties"];
     for table in routes(root).filter_map(|route| route.get_ref().as_table()) {
         reject_extension_of_preset(table, &inherited, sink);
-        let table = merge(table, &inherited, sink);
 
-        // `#[serde(flatten)]` loses spans, so each part is deserialized from the whole table.
+        // `#[serde(flatten)]` loses spans, so each part is deserialized by itself.
+        let (rules, selector) = merge(table, &inherited, sink)
+            .into_iter()
+            .partition(|(key, _)| rule_keys.get(&**key.get_ref()).is_some());
         file.routes.push(Route {
-            selector: deserialize(&table)?,
-            rules: deserialize(&table)?,
+            selector: deserialize(selector)?,
+            rules: deserialize(rules)?,
         });
     }
 
     Ok(file)
 }
 
-fn deserialize<T: DeserializeOwned>(table: &DeTable<'_>) -> Result<T, Error> {
-    T::deserialize(Spanned::new(NO_SPAN, DeValue::Table(table.clone())).into_deserializer())
+fn deserialize<T: DeserializeOwned>(table: DeTable<'_>) -> Result<T, Error> {
+    T::deserialize(Spanned::new(NO_SPAN, DeValue::Table(table)).into_deserializer())
 }
 
 /// Returns `base`, overridden by the values of `table` that are not rejected.

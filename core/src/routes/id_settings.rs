@@ -567,7 +567,8 @@ impl IdSettings {
 
         let custom_names: BTreeSet<&String> = old.routes.keys().chain(self.routes.keys()).collect();
         for name in custom_names {
-            if old.unprotected.contains_key(name) {
+            let is_unchanged = old.routes.get(name) == self.routes.get(name);
+            if is_unchanged || old.unprotected.contains_key(name) {
                 continue;
             }
 

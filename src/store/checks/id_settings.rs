@@ -151,7 +151,8 @@ impl IdCheck {
     /// of ID settings:
     ///
     /// - `after_reload` has the namespace and hash key with which this instance is running.
-    /// - `after_restart` has the namespace and hash key in the file.
+    /// - `after_restart` has the namespace and hash key in the file, or is `None` if they are the
+    ///   same.
     ///
     /// Logs and returns any warning, such as the change that `accept_change` has allowed.
     ///
@@ -161,12 +162,14 @@ impl IdCheck {
     pub(crate) async fn reload(
         &mut self,
         after_reload: IdSettings,
-        after_restart: &IdSettings,
+        after_restart: Option<IdSettings>,
         accept_change: bool,
     ) -> Result<Option<String>, Refusal> {
         // The next restart must not change any record ID. Otherwise the reload would accept a file
         // with which oncegate may then refuse to start.
-        if let Some(mismatch) = Mismatch::between(&after_reload, after_restart) {
+        if let Some(after_restart) = after_restart
+            && let Some(mismatch) = Mismatch::between(&after_reload, &after_restart)
+        {
             return Err(mismatch.into());
         }
 
