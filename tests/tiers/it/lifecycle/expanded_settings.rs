@@ -244,7 +244,7 @@ fn reference_is_concealed_if_it_is_the_whole_value_of_a_condition() {
 
 #[test]
 fn failed_lookup_is_logged_without_the_name_of_its_field() {
-    let answer = |exchange: &mut Exchange| exchange.respond(200, &[], b"{}");
+    let answer = |exchange: &mut Exchange| exchange.respond(200, &[], br#"{"id":1}"#);
     let upstream = Upstream::start(Script::on_request(answer));
     let proxy = Proxy::builder(&upstream)
         .route(
