@@ -10,8 +10,8 @@ use serde_json::{Map, Value};
 use super::probe_plan::Placeholder;
 use crate::idempotency::message::ParseSourceError;
 
-/// A JSON object with placeholders. `Display` writes it as compact JSON with sorted members, which
-/// caller tags and stored ID settings depend on. Frozen: see `docs/upgrading.md`.
+/// A JSON object with placeholders. `Display` writes it as compact JSON with sorted members. That
+/// text must never change, because caller tags and stored ID settings depend on it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JsonTemplate {
     text: String,
