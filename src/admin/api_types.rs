@@ -183,6 +183,9 @@ pub(crate) struct RecordDetails {
     /// Whether the only key of the record's route is `request-hash`, so that a verdict cannot have
     /// a status. This is false for a webhook.
     pub(crate) keyless: bool,
+    /// Whether that route has `request-hash` beside other keys, so that only a retry with a key gets
+    /// a verdict's response. This is false for a webhook.
+    pub(crate) partly_keyless: bool,
 }
 
 /// Describes a record's response, without its headers and body.

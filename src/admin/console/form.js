@@ -44,12 +44,11 @@ const takesResponse = ({ records, executed }) => executed && !records.some(isKey
 const isImpossible = ({ records, executed }) => executed && records.some(isStoredRejection) && records.some(isKeyless);
 
 /**
- * Returns whether an identical request may be refused instead of getting the verdict's response. A
- * route can have both a key and `request-hash`, and only the reference `key` shows which a record
- * had. A webhook gets the response in both cases.
+ * Returns whether an identical request may be refused instead of getting the verdict's response. On
+ * a route with both a key and `request-hash`, only the reference `key` shows which a record had.
  * @type {(record: ListedRecord) => boolean}
  */
-const mayLackKey = (record) => !isWebhook(record) && !record.references?.key;
+const mayLackKey = (record) => Boolean(record.partly_keyless) && !record.references?.key;
 
 /** @type {(executed: boolean) => string} */
 export const verdictName = (executed) => (executed ? "executed" : "not executed");

@@ -95,13 +95,13 @@ async function withOutcome(record, signal) {
 }
 
 /**
- * Adds the members `webhook` and `keyless`, which a verdict needs and a listing omits. They depend
- * only on the route, so one record of each route is read.
+ * Adds the members that a verdict needs and a listing omits. They depend only on the route, so one
+ * record of each route is read.
  */
 async function withRouteRules(record, detailsByRoute, signal) {
   if (!isResolvable(record)) return record;
 
   const details = detailsByRoute.get(record.route) ?? (await findRecord(record.id, signal));
   detailsByRoute.set(record.route, details);
-  return { ...record, webhook: details?.webhook, keyless: details?.keyless };
+  return { ...record, webhook: details?.webhook, keyless: details?.keyless, partly_keyless: details?.partly_keyless };
 }

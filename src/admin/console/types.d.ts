@@ -15,6 +15,7 @@ interface ListedRecord {
   problem?: string;
   webhook?: boolean;
   keyless?: boolean;
+  partly_keyless?: boolean;
   resolved_by_operator?: boolean;
 }
 

@@ -44,6 +44,7 @@ pub(super) fn details(
         resolved_by_probe: resolver == Some(Resolver::Probe),
         webhook: response_rule == ResponseRule::Required,
         keyless: response_rule == ResponseRule::Forbidden,
+        partly_keyless: response_rule == ResponseRule::OnlyForKeys,
     }
 }
 

@@ -1485,6 +1485,7 @@ const scenarios = {
     await prepareVerdict(page, "executed");
     await page.getByLabel("Status to replay").fill("201");
     await waitForText(page, "They will get status 201");
+    assert.doesNotMatch(await page.locator("#resolve").innerText(), /if they have a key|request-hash/);
     await screenshot(page, "confirm");
     await button(page, "Mark 25 records as executed").click();
     await waitForText(page, "Marked 25 records as executed.");

@@ -63,6 +63,9 @@ pub enum ResponseRule {
     /// The operator chooses.
     #[default]
     Optional,
+    /// The operator chooses, but the route has `request-hash` beside its keys. A retry without a
+    /// key does not get the response, for the reason of [`Self::Forbidden`].
+    OnlyForKeys,
     /// The route has the `webhook` preset. Without a response, every redelivery would get 409, so
     /// the sender would keep retrying, and a resolved record takes no second verdict.
     Required,
@@ -78,6 +81,8 @@ impl ResponseRule {
             Self::Required
         } else if policy.key.has_only_request_hash() {
             Self::Forbidden
+        } else if policy.key.has_request_hash() {
+            Self::OnlyForKeys
         } else {
             Self::Optional
         }
@@ -97,7 +102,9 @@ impl ResponseRule {
         match (self, response) {
             (Self::Required, None) => Err(ActionError::AcknowledgementRequired),
             (Self::Forbidden, Some(_)) => Err(ActionError::ResponseForbidden),
-            (Self::Optional, _) | (Self::Required, Some(_)) | (Self::Forbidden, None) => Ok(()),
+            (Self::Optional | Self::OnlyForKeys, _)
+            | (Self::Required, Some(_))
+            | (Self::Forbidden, None) => Ok(()),
         }
     }
 }
