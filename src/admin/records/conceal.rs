@@ -11,6 +11,8 @@ use oncegate_core::{
     routes::{Expansion, Expansions, Replacer},
 };
 
+use super::search::Search;
+
 #[derive(Default)]
 pub(in crate::admin) struct Concealer {
     in_paths: Replacer,
@@ -43,11 +45,18 @@ impl Concealer {
         }
     }
 
+    /// Returns the search for `text`, which may be a part of a path as it was sent.
+    ///
+    /// Records are compared as they are shown, or a reader could guess a secret letter by letter.
+    pub(super) fn search(&self, text: &str) -> Search {
+        Search::new([self.shown(text), self.in_paths.replace(text)])
+    }
+
     /// Returns what a record shows for `value`.
     ///
     /// Only a path is changed in part. An operator who looks up a changed order number would not
     /// find the order.
-    pub(super) fn shown(&self, value: &str) -> String {
+    fn shown(&self, value: &str) -> String {
         let trimmed = value.trim();
 
         match self.in_conditions.get(&trimmed.to_lowercase()) {

@@ -52,9 +52,7 @@ pub(super) async fn page(
     let mut limit = check_limit(query.limit)?;
     let statuses = Statuses::parse(query.status.iter().flat_map(|list| list.split(',')))?;
     let period = Period::new(query.older_than, query.newer_than)?;
-
-    // Records are compared as they are shown, or a reader could guess a secret letter by letter.
-    let search = Search::new(&concealer.shown(query.search.as_deref().unwrap_or_default()));
+    let search = concealer.search(query.search.as_deref().unwrap_or_default());
     if needs_status(query) {
         // Reading more responses, if they are large, could outlast the client's timeout.
         limit = limit.min(DEFAULT_LIMIT);

@@ -128,7 +128,7 @@ fn records_show_references_and_can_be_found_and_resolved() {
         let response = proxy.send(&request(path));
         response.assert_problem(502, "outcome-unknown", "unknown");
 
-        for text in [path, shown] {
+        for text in [path, &path[1..], shown] {
             let found = records(&proxy, &["--search", text]);
             assert_eq!(found.len(), 1, "{text}");
             assert_eq!(found[0]["path"], shown);
