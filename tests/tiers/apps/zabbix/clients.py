@@ -14,7 +14,9 @@ import uuid
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
+from functools import partial
 from http.client import HTTPException
+from itertools import cycle
 from typing import TypedDict, TypeVar
 from urllib.error import HTTPError
 
@@ -63,8 +65,12 @@ def attempt(action: Callable[[], T]) -> T | None:
 
 
 def log_in(user: int) -> ZabbixAPI:
-    api = ZabbixAPI(url, user=f"user-{user}", password=PASSWORD)
-    if user % 2 == 1:
+    return log_in_as(f"user-{user}", with_token=user % 2 == 1)
+
+
+def log_in_as(name: str, *, with_token: bool) -> ZabbixAPI:
+    api = ZabbixAPI(url, user=name, password=PASSWORD)
+    if with_token:
         (token_id,) = api.token.create(name=str(uuid.uuid4()))["tokenids"]
         api.login(token=api.token.generate(token_id)[0]["token"])
     return api
@@ -100,17 +106,21 @@ def run_operation(number: int) -> Receipt:
     return {"id": service_id, "name": name, "attempts": attempts}
 
 
-def send_other_traffic(api: ZabbixAPI) -> None:
-    while not finished.wait(1):
-        attempt(lambda: create(api, str(uuid.uuid4()), "other"))
+def send_other_traffic(logins: list[ZabbixAPI]) -> None:
+    """After each restart, oncegate must check the probe of both routes on a new service before it trusts a miss."""
+    for api in cycle(logins):
+        if finished.wait(1):
+            return
+        attempt(partial(create, api, str(uuid.uuid4()), "other"))
 
 
 urllib.request.install_opener(urllib.request.build_opener(AddKey))
 first_logins = [log_in(user) for user in range(user_count)]
+other_logins = [log_in_as("other", with_token=with_token) for with_token in (False, True)]
 
 finished = threading.Event()
 with ThreadPoolExecutor(operations + 1) as pool:
-    other_traffic = pool.submit(send_other_traffic, ZabbixAPI(url, user="other", password=PASSWORD))
+    other_traffic = pool.submit(send_other_traffic, other_logins)
     try:
         receipts = list(pool.map(run_operation, range(operations)))
     finally:
