@@ -42,6 +42,7 @@ pub(super) fn deserialize_file(root: &DeValue<'_>, sink: &mut Sink) -> Result<Co
         inherited.extend(defaults.clone());
     }
 
+    file.routes.reserve_exact(routes(root).count());
     let rule_keys = &defaults_schema()["properties"];
     for table in routes(root).filter_map(|route| route.get_ref().as_table()) {
         reject_extension_of_preset(table, &inherited, sink);

@@ -47,7 +47,7 @@ fn regex(pattern: &str) -> Regex {
 
 /// Prepares `text` to be quoted. `name` is the file name to show.
 pub(in crate::config) fn source(name: impl Into<String>, text: &str) -> Source {
-    Source::new(name.into(), redact(text))
+    Source::new(name.into(), text.to_owned())
 }
 
 /// Returns `text` with everything masked that could be a secret. Byte offsets and columns are

@@ -3,16 +3,23 @@
 //! The text consists of *parts*: the file, then the variables, then the flags. A span can therefore
 //! point to a value wherever it was set.
 
-use std::ops::Range;
+use std::{ops::Range, sync::OnceLock};
+
+use super::redact::redact;
 
 /// A configuration file, followed by the variables and flags, with secrets masked. Created by
 /// [`redact::source`](super::redact::source).
-#[derive(Clone, Debug)]
+#[derive(Clone, derive_more::Debug)]
 pub(in crate::config) struct Source {
     name: String,
-    /// The text with secrets masked. Its byte offsets are the same as in the original.
-    redacted: String,
-    /// The offsets of the line feeds in `redacted`, in ascending order.
+    /// The text of all parts. Only [`Self::redacted`] may be shown.
+    #[debug(skip)]
+    text: String,
+    /// The length of the file within `text`.
+    file_length: usize,
+    /// Masking is slow, and most files get no diagnostic, so it waits for the first one.
+    redacted: OnceLock<String>,
+    /// The offsets of the line feeds in `text`, in ascending order.
     line_feeds: Vec<usize>,
     /// The parts that follow the file, in order.
     appended: Vec<Part>,
@@ -45,30 +52,38 @@ pub(super) struct Line<'s> {
 }
 
 impl Source {
-    pub(super) fn new(name: String, redacted: String) -> Self {
+    pub(super) fn new(name: String, text: String) -> Self {
         Self {
             name,
-            line_feeds: line_feeds(&redacted, 0).collect(),
-            redacted,
+            line_feeds: line_feeds(&text, 0).collect(),
+            file_length: text.len(),
+            text,
+            redacted: OnceLock::new(),
             appended: Vec::new(),
         }
     }
 
     /// Adds a `line` without secrets to the part called `name`, and returns its span.
     pub(in crate::config) fn append(&mut self, name: &'static str, line: &str) -> Range<usize> {
-        let old_length = self.redacted.len();
-        self.redacted.push('\n');
-        let start = self.redacted.len();
-        self.redacted.push_str(line);
-        self.line_feeds
-            .extend(line_feeds(&self.redacted, old_length));
+        let old_length = self.text.len();
+        self.text.push('\n');
+        let start = self.text.len();
+        self.text.push_str(line);
+        self.redacted.take();
+        self.line_feeds.extend(line_feeds(&self.text, old_length));
 
         let starts_part = self.appended.last().is_none_or(|last| last.name != name);
         if starts_part {
             self.appended.push(Part { name, start });
         }
 
-        start..self.redacted.len()
+        start..self.text.len()
+    }
+
+    /// Returns the text with secrets masked. Its byte offsets are the same as in the original.
+    fn redacted(&self) -> &str {
+        let (file, appended) = self.text.split_at(self.file_length);
+        self.redacted.get_or_init(|| redact(file) + appended)
     }
 
     /// Returns the name of the file or other part that contains `offset`.
@@ -88,7 +103,7 @@ impl Source {
     /// ending is rounded down to its start.
     pub(in crate::config) fn position(&self, offset: usize) -> Position {
         let part_start = self.appended_part(offset).map_or(0, |part| part.start);
-        let boundary = self.redacted.floor_char_boundary(offset);
+        let boundary = self.redacted().floor_char_boundary(offset);
         let lines_before = |end: usize| self.line_feeds.partition_point(|&found| found < end);
 
         let line = self.line(&(offset..offset));
@@ -102,17 +117,17 @@ impl Source {
 
     /// Returns the line on which `span` starts. The span may be out of range, or split a character.
     pub(super) fn line(&self, span: &Range<usize>) -> Line<'_> {
-        let span_start = self.redacted.floor_char_boundary(span.start);
-        let span_end = self.redacted.floor_char_boundary(span.end);
+        let span_start = self.redacted().floor_char_boundary(span.start);
+        let span_end = self.redacted().floor_char_boundary(span.end);
 
-        let line_start = self.redacted[..span_start]
+        let line_start = self.redacted()[..span_start]
             .rfind('\n')
             .map_or(0, |newline| newline + 1);
-        let line_end = match self.redacted[span_start..].find('\n') {
+        let line_end = match self.redacted()[span_start..].find('\n') {
             Some(distance) => span_start + distance,
-            None => self.redacted.len(),
+            None => self.redacted().len(),
         };
-        let text = &self.redacted[line_start..line_end];
+        let text = &self.redacted()[line_start..line_end];
         let text = text.strip_suffix('\r').unwrap_or(text);
 
         // `floor_char_boundary` also limits an offset to the length of the line.
@@ -125,7 +140,7 @@ impl Source {
     }
 
     pub(in crate::config) fn slice(&self, span: &Range<usize>) -> &str {
-        self.redacted.get(span.clone()).unwrap_or_default()
+        self.redacted().get(span.clone()).unwrap_or_default()
     }
 }
 

@@ -4,7 +4,8 @@
 use http::{Method, StatusCode};
 
 use super::{
-    BodyFormat, Mode, OnStoreDown, OnUnknown, Policy, upstream_status::statuses_after_commit,
+    BodyFormat, Mode, OnStoreDown, OnUnknown, Policy,
+    upstream_status::{StatusClasses, statuses_after_commit},
 };
 
 /// A setting that allows a second execution, a false success, or a replay to another caller.
@@ -114,6 +115,11 @@ impl Risk {
 /// Returns the lowest status that releases the key although the upstream may have committed the
 /// operation before sending it.
 pub(crate) fn first_unsafe_release(policy: &Policy) -> Option<StatusCode> {
+    // The defaults release none of these, and testing each is slow for thousands of routes.
+    if policy.outcome == StatusClasses::default() {
+        return None;
+    }
+
     statuses_after_commit().find(|&status| policy.outcome.always_releases(status))
 }
 
