@@ -102,20 +102,7 @@ fn add_request_parts(name: &str, string: &Interpolated, found: &mut Expansions) 
     }
 
     if name == "when" {
-        let mut add = |expanded: &str, written: &str| {
-            let stored = reference::shorten(expanded.to_owned()).to_lowercase();
-            found.in_conditions.insert(stored, written.to_owned());
-        };
-
-        // A condition's value may have more than the reference, as in `query:hook=v1-${TOKEN}`.
-        let value = expanded.split_once('=').map_or("", |parts| parts.1);
-        let written_value = written.split_once('=').map_or(&**written, |parts| parts.1);
-        for part in distinct_references(string) {
-            add(&part.expanded, &part.written);
-            if value.len() >= MIN_DISTINCT_LENGTH && written_value.contains(&part.written) {
-                add(value, written_value);
-            }
-        }
+        add_condition_values(string, found);
     }
 
     let is_header_name = name.ends_with(".headers") || name == "key.header";
@@ -126,6 +113,25 @@ fn add_request_parts(name: &str, string: &Interpolated, found: &mut Expansions) 
             found
                 .header_names
                 .insert(header.to_lowercase(), shown.to_owned());
+        }
+    }
+}
+
+/// Adds the values of a `condition` in `when` that a record's reference may repeat.
+fn add_condition_values(condition: &Interpolated, found: &mut Expansions) {
+    let Expansion { written, expanded } = &condition.whole;
+    let mut add = |expanded: &str, written: &str| {
+        let stored = reference::shorten(expanded.to_owned()).to_lowercase();
+        found.in_conditions.insert(stored, written.to_owned());
+    };
+
+    // A condition's value may have more than the reference, as in `query:hook=v1-${TOKEN}`.
+    let value = expanded.split_once('=').map_or("", |parts| parts.1);
+    let written_value = written.split_once('=').map_or(&**written, |parts| parts.1);
+    for part in distinct_references(condition) {
+        add(&part.expanded, &part.written);
+        if value.len() >= MIN_DISTINCT_LENGTH && written_value.contains(&part.written) {
+            add(value, written_value);
         }
     }
 }

@@ -10,7 +10,7 @@
 
 use std::sync::LazyLock;
 
-use regex::Regex;
+use regex::{Captures, Regex};
 
 use super::Source;
 use crate::config::schema::is_public_setting;
@@ -25,12 +25,13 @@ static RECOGNIZED_LINE: LazyLock<Regex> =
 
 /// Matches text that a secret could follow:
 ///
-/// - `NAME =`
+/// - `NAME =`, with the name in the group `key`
 /// - the `#` of a comment
 /// - the `?` of a query
 /// - the `:-` of a variable's default
-/// - a colon and any slashes, which may precede a URL's credentials
-static BOUNDARY: LazyLock<Regex> = LazyLock::new(|| regex(r#"[\w-]*["']?\s*=\s*|#|\?|:-|:/*"#));
+/// - a colon and any slashes, which may precede a URL's credentials, in the group `url`
+static BOUNDARY: LazyLock<Regex> =
+    LazyLock::new(|| regex(r#"(?<key>[\w-]*)["']?\s*=\s*|#|\?|:-|(?<url>:/*)"#));
 
 /// Matches `USER:PASSWORD` in a URL that lacks its `@HOST`. Unlike `HOST:PORT`, it has a non-digit
 /// after the colon.
@@ -82,9 +83,9 @@ fn visible_length(line: &str) -> usize {
         return 0;
     }
 
-    for boundary in BOUNDARY.find_iter(line) {
-        let end = boundary.end();
-        if may_start_secret(boundary.as_str(), &line[end..]) {
+    for boundary in BOUNDARY.captures_iter(line) {
+        let end = boundary.get_match().end();
+        if may_start_secret(&boundary, &line[end..]) {
             return end;
         }
     }
@@ -92,18 +93,16 @@ fn visible_length(line: &str) -> usize {
 }
 
 /// Returns whether `rest`, which follows a match of [`BOUNDARY`], may start with a secret.
-fn may_start_secret(boundary: &str, rest: &str) -> bool {
-    if let Some((key, _)) = boundary.split_once('=') {
-        let key = key.trim_end().trim_end_matches(['"', '\'']);
-
+fn may_start_secret(boundary: &Captures<'_>, rest: &str) -> bool {
+    if let Some(key) = boundary.name("key") {
         // The value of a secret or unknown key is masked, because an unknown key may be a
         // misspelled secret one. An inline table is the exception: each `NAME =` within it is
         // another match of `BOUNDARY`, and is judged by itself.
         let is_inline_table = rest.starts_with('{') && rest.contains('=');
-        return !is_public_setting(key) && !is_inline_table;
+        return !is_public_setting(key.as_str()) && !is_inline_table;
     }
 
-    if boundary.trim_end_matches('/') == ":" {
+    if boundary.name("url").is_some() {
         // Credentials come before an `@`. If the host was forgotten, there is no `@` to find.
         return rest.contains('@') || USER_AND_PASSWORD.is_match(rest);
     }

@@ -117,17 +117,18 @@ impl Source {
 
     /// Returns the line on which `span` starts. The span may be out of range, or split a character.
     pub(super) fn line(&self, span: &Range<usize>) -> Line<'_> {
-        let span_start = self.redacted().floor_char_boundary(span.start);
-        let span_end = self.redacted().floor_char_boundary(span.end);
+        let redacted = self.redacted();
+        let span_start = redacted.floor_char_boundary(span.start);
+        let span_end = redacted.floor_char_boundary(span.end);
 
-        let line_start = self.redacted()[..span_start]
+        let line_start = redacted[..span_start]
             .rfind('\n')
             .map_or(0, |newline| newline + 1);
-        let line_end = match self.redacted()[span_start..].find('\n') {
+        let line_end = match redacted[span_start..].find('\n') {
             Some(distance) => span_start + distance,
-            None => self.redacted().len(),
+            None => redacted.len(),
         };
-        let text = &self.redacted()[line_start..line_end];
+        let text = &redacted[line_start..line_end];
         let text = text.strip_suffix('\r').unwrap_or(text);
 
         // `floor_char_boundary` also limits an offset to the length of the line.

@@ -115,7 +115,7 @@ impl Risk {
 /// Returns the lowest status that releases the key although the upstream may have committed the
 /// operation before sending it.
 pub(crate) fn first_unsafe_release(policy: &Policy) -> Option<StatusCode> {
-    // The defaults release none of these, and testing each is slow for thousands of routes.
+    // The default table has no such status, and searching it for each of many routes is slow.
     if policy.outcome == StatusClasses::default() {
         return None;
     }
