@@ -73,8 +73,17 @@ impl SampleProbe<'_> {
         // Wherever the probe goes, its headers are rewritten with the settings of `api`.
         let outcome =
             run_for_operator(api, destination, route, &parts, authority, subject, steps).await;
-        for step in steps {
+        for step in steps.iter_mut() {
             *step = without_credentials(mem::take(step), &credentials);
+        }
+
+        if let Ok(Proof::Executed(_)) = outcome
+            && !plan.tests_state()
+            && !route.policy.unknown_if.is_empty()
+        {
+            let limit = "after a response that matched outcome.unknown_if, a retry would get \
+                         outcome-unknown, because probe.match has no state";
+            steps.push(limit.to_owned());
         }
 
         match outcome {

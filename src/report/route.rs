@@ -134,6 +134,10 @@ fn with_probe(plan: &ProbePlan, history: &History) -> LostResponse {
         return Recovery::Unchecked
             .says("the probe is not checked yet, so no retry executes again");
     }
+    if plan.verify && !history.has_confirmed {
+        return Recovery::Unchecked
+            .says("checks have found operations, but none in the state of a success");
+    }
 
     match (plan.settle, history.absence) {
         (None, Absence::NotShown) => {

@@ -308,9 +308,10 @@ pub(in crate::config) struct Probe {
     /// Location of the array, if the response is a list: `json:/POINTER`, or `json:` for the whole
     /// body.
     pub(in crate::config) results: Located<Option<JsonPointer>>,
-    /// Members that identify the operation's element, such as `{ "/reference" = "{stamp}" }`.
-    /// Without `results`, they identify its object. See [When `match` is
-    /// required](probes.md#when-match-is-required).
+    /// Members that identify the operation's element, and the
+    /// [state of a success](probes.md#failed-and-pending-operations), such as
+    /// `{ "/reference" = "{stamp}", "/status" = "paid" }`. Without `results`, they are members of
+    /// the whole body. See [When `match` is required](probes.md#when-match-is-required).
     #[serde(rename = "match")]
     #[schemars(extend("default" = {}, "x-type" = "table"))]
     pub(in crate::config) conditions: BTreeMap<String, Located<Template>>,

@@ -66,8 +66,7 @@ fn resolve_plan(
         if !sink.is_invalid(&probe.path) {
             let span = later_span(rules.unknown.span.as_ref(), probe.path.span.as_ref());
             let message = "`unknown = \"probe\"` requires `probe.path`";
-            let hint =
-                "set the path to query, for example `probe = { path = \"/payments/{key}\" }`";
+            let hint = "set the path to query and what to find there, as in docs/guides/probes.md";
             sink.error(span, message).hint(hint);
         }
         return None;
@@ -235,7 +234,8 @@ fn reject_search_settings(probe: &Probe, probe_path: &ProbePath, sink: &mut Sink
 
     let message = format!("{cause} requires `probe.match`");
     let hint = "an API may ignore a filter and still return 200, so name the members that \
-                identify the operation, for example `match = { \"/reference\" = \"{stamp}\" }`";
+                identify a successful operation, for example \
+                `match = { \"/reference\" = \"{stamp}\", \"/status\" = \"paid\" }`";
     sink.error(span.clone(), message).hint(hint);
 }
 

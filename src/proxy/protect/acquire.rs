@@ -123,7 +123,7 @@ impl<'a> Acquirer<'a> {
                     Box::pin(io.wait_for_upstream(wait, need, max_wait, access)).await?
                 }
                 Step::MarkExpired(record) => Box::pin(io.mark_expired(&record)).await,
-                Step::Probe(attempt) => Box::pin(io.probe(attempt, wait, access)).await,
+                Step::Probe(record) => Box::pin(io.probe(&record, wait, access)).await,
                 Step::Resolve(record, response) => Box::pin(io.resolve(&record, response)).await,
                 Step::ConfirmCancellation(record) => {
                     Box::pin(io.confirm_cancellation(*record)).await

@@ -3,7 +3,8 @@
 //! A probe is a request that only reads, and whose response shows whether the operation was executed:
 //!
 //! - If it was, that response is stored and replayed. First, the *control* repeats the probe for an
-//!   operation that does not exist. If that also says "executed", the probe is inconclusive.
+//!   operation that does not exist. If that also says "executed", the probe is inconclusive. So is
+//!   one that cannot tell a success from a [failure that the API has reported](reported_failure).
 //! - If it was not, the retry claims the key and is executed, on two conditions:
 //!   1. The outcome has been unknown for `probe.settle`. Until then, the upstream may still be
 //!      processing the first request. The state machine in `protocol::acquire` compares the times.
@@ -19,6 +20,7 @@
 
 mod query;
 pub(crate) mod release_verification;
+mod reported_failure;
 mod requester;
 mod subject;
 mod table;
@@ -29,7 +31,7 @@ use std::sync::Arc;
 use http::{HeaderMap, request::Parts};
 use oncegate_core::{
     idempotency::{
-        Overload, ProbePlan, StoredResponse,
+        Overload, ProbePlan, Record, StoredResponse,
         probe::{control::Control, verdict::InconclusiveReason},
         protocol::acquire::{Event, ProbeOutcome},
         record::FirstAttempt,
@@ -73,11 +75,10 @@ impl From<Event> for ProbeResult<'_> {
 /// Probes the upstream, or waits for another request's probe of the same record. A process sends
 /// only one probe per record at a time.
 ///
-/// `attempt` describes the request that created the record, which is the one to look for.
-/// `read_started` is when this request began its latest read of the record.
+/// `read_started` is when this request began its latest read of `record`.
 pub(super) async fn probe<'a>(
     operation: &Operation<'a>,
-    attempt: FirstAttempt,
+    record: &Record,
     wait: &WaitState,
     read_started: BootTime,
 ) -> ProbeResult<'a> {
@@ -87,7 +88,7 @@ pub(super) async fn probe<'a>(
 
     let probes = &operation.context.proxy.probes;
     let is_record_unchanged = match probes.try_begin(operation.claim_request.id, read_started) {
-        Turn::Granted(guard) => return send_probe(operation, plan, attempt, wait, guard).await,
+        Turn::Granted(guard) => return send_probe(operation, plan, record, wait, guard).await,
         Turn::Taken(other_probe) => other_probe.ends_inconclusive().await,
         Turn::StaleRead => false,
     };
@@ -105,19 +106,19 @@ pub(super) async fn probe<'a>(
 async fn send_probe<'a>(
     operation: &Operation<'a>,
     plan: &ProbePlan,
-    attempt: FirstAttempt,
+    record: &Record,
     wait: &WaitState,
     guard: ProbeGuard<'a>,
 ) -> ProbeResult<'a> {
     let shutdown = &operation.context.proxy.shutdown;
     let probed = tokio::select! {
-        probed = find_proof(operation, attempt, wait) => probed,
+        probed = find_proof(operation, record.first_attempt(), wait) => probed,
         () = shutdown.reached(Phase::GraceExpired) => None,
     };
 
     let (outcome, address) = match probed {
         Some(probed) => (
-            to_outcome(operation, plan, attempt, probed.outcome),
+            to_outcome(operation, plan, record, probed.outcome),
             probed.address,
         ),
         // The process is shutting down.
@@ -137,13 +138,26 @@ async fn send_probe<'a>(
 fn to_outcome(
     operation: &Operation<'_>,
     plan: &ProbePlan,
-    attempt: FirstAttempt,
+    record: &Record,
     result: Result<Proof, Failure>,
 ) -> ProbeOutcome {
+    let attempt = record.first_attempt();
+    let policy = &operation.route.policy;
     let record_id = operation.claim_request.id;
     let route = &operation.route.name;
 
     match result {
+        Ok(Proof::Executed(_))
+            if !plan.tests_state() && reported_failure::may_be_in(record, policy) =>
+        {
+            tracing::warn!(
+                %record_id, %route,
+                "probe found the operation, but it may have failed, because its response matched \
+                 outcome.unknown_if; the outcome remains unknown; add the state of a success to \
+                 probe.match (docs/reference/probes.md#failed-and-pending-operations)"
+            );
+            ProbeOutcome::Inconclusive
+        }
         Ok(Proof::Executed(replay)) => ProbeOutcome::Executed(replay),
         Ok(Proof::NotExecuted) => match reason_not_to_execute(operation, plan, attempt) {
             None => ProbeOutcome::NotExecuted,
@@ -158,7 +172,7 @@ fn to_outcome(
         },
         Err(Failure::Stale) => ProbeOutcome::Stale,
         Err(Failure::Overloaded(limit)) => ProbeOutcome::Overloaded(limit),
-        Err(error @ Failure::Inconclusive(_)) => {
+        Err(error @ (Failure::Inconclusive(_) | Failure::OtherState(_))) => {
             tracing::warn!(
                 %record_id, %route, %error,
                 "probe was inconclusive; the outcome remains unknown"
@@ -238,6 +252,10 @@ pub(crate) enum Proof {
 pub(crate) enum Failure {
     #[error("{0}")]
     Inconclusive(String),
+    /// The probe has found the operation, and its control has passed. But the operation has failed,
+    /// or has not succeeded yet.
+    #[error("{0}")]
+    OtherState(InconclusiveReason),
     /// See [`ProbeOutcome::Stale`].
     #[error("an address of the API failed during the probe")]
     Stale,

@@ -116,7 +116,7 @@ fn check(plan: &ProbePlan, verdict: Verdict<'_>, headers: &HeaderMap, document: 
             assert!(
                 elements
                     .iter()
-                    .all(|element| !is_match(element) || is_old(element)),
+                    .all(|element| element["ref"] != STAMP || is_old(element)),
                 "the operation is listed"
             );
             let total = match (&search.results, &search.total) {

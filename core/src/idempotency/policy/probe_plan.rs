@@ -142,6 +142,14 @@ impl ProbePlan {
         self.search.as_ref()?.fetch.as_ref()
     }
 
+    /// Returns whether "executed" means that the operation has succeeded, and not only that the API
+    /// has saved it. A lookup service must make that distinction, and a constant in `probe.match`
+    /// stands for the state of a success.
+    pub fn tests_state(&self) -> bool {
+        let mut conditions = self.search.iter().flat_map(|search| &search.conditions);
+        self.upstream.is_some() || conditions.any(|condition| condition.value.is_constant())
+    }
+
     /// Returns whether `status` is in `probe.executed`.
     pub fn is_executed_status(&self, status: StatusCode) -> bool {
         any_covers(&self.executed, status)

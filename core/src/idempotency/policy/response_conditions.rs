@@ -322,6 +322,25 @@ impl Policy {
         }
     }
 
+    /// Returns whether a `response` that has left its outcome unknown may match `unknown_if`.
+    ///
+    /// A record does not say why its response was inconclusive. But only a condition can make a
+    /// status unknown that is otherwise stored, so that case needs neither headers nor a body.
+    pub fn may_have_reported_failure(
+        &self,
+        status: StatusCode,
+        response: ResponseFields<'_>,
+    ) -> bool {
+        match self.outcome.class(status, response.headers) {
+            StatusClass::Store | StatusClass::Release => true,
+            // A body in another format, such as a gateway's error page, is not the API's report.
+            StatusClass::Unknown => self.unknown_if.iter().any(|condition| {
+                let lacks_body = condition.field.reads_body() && response.content.is_none();
+                lacks_body || response.test(condition) == Truth::True
+            }),
+        }
+    }
+
     /// Returns the condition in `release_if` with which the response to a lookup refuses the caller.
     /// A negated one names no error, and would hold for any response but an event's acknowledgement.
     pub fn refusal_of_lookup(&self, response: ResponseFields<'_>) -> Option<&Condition> {
@@ -553,6 +572,25 @@ mod tests {
             let status = StatusCode::from_u16(status).unwrap();
             let cause = policy.release_cause(status, response(Some(content)));
             assert_eq!(cause.to_string(), expected);
+        }
+    }
+
+    #[test]
+    fn status_or_response_shows_a_reported_failure() {
+        for (unknown_if, status, content, expected) in [
+            ("json:/a", 200, Some("{}"), true),
+            ("json:/a", 429, Some("{}"), true),
+            ("json:/a", 503, Some(r#"{"a": 1}"#), true),
+            ("json:/a", 503, None, true),
+            ("json:/a", 503, Some("{}"), false),
+            ("json:/a", 502, Some("<html><hr></html>"), false),
+            ("header:busy", 503, Some("{}"), true),
+            ("header:absent", 503, None, false),
+        ] {
+            let status = StatusCode::from_u16(status).unwrap();
+            let actual =
+                policy(&[], &[unknown_if]).may_have_reported_failure(status, response(content));
+            assert_eq!(actual, expected, "{unknown_if} in {status} {content:?}");
         }
     }
 

@@ -11,6 +11,10 @@
 //! An element *matches* if it has every value that `probe.match` lists. It *nearly matches* if each
 //! value that it lacks is unreadable, or is the same number in another format (`10.50` for `10.5`).
 //!
+//! A value without a placeholder, as in `"/status" = "paid"`, is a *constant*. An element that
+//! lacks only constants may be the operation's in another *state*, such as declined or pending. An
+//! element with the stamp is the operation's, whatever else it lacks.
+//!
 //! `probe.timestamp` names the member with an element's time. An element is *recent* if the
 //! operation's first attempt may have created or changed it, and *old* if it certainly predates
 //! that attempt. It is neither if its time does not show which. Without `probe.timestamp`, every
@@ -27,7 +31,7 @@
 //! | 3 | The probe is by status. | That of the status |
 //! | 4 | Its elements cannot be read, or a matching one is neither recent nor old. | None |
 //! | 5 | Exactly one element matches and is recent. | Executed |
-//! | 6 | Several match and are recent, or one nearly matches and is not old. | None |
+//! | 6 | Several match and are recent, or another may be the operation's and is not old. | None |
 //! | 7 | It shows that the operation has no element ([`Search::prove_absence`]). | Not executed |
 //! | 8 | Anything else. | None |
 //!
@@ -39,7 +43,7 @@ use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use crate::idempotency::{
     WallMillis,
     message::{FieldSource, JsonPointer, Message, RawJson},
-    policy::probe_plan::{ProbePlan, Search, Values},
+    policy::probe_plan::{Placeholder, ProbePlan, Search, Template, Values},
 };
 
 /// How far the upstream's clock may differ from ours, in seconds.
@@ -99,6 +103,9 @@ pub enum InconclusiveReason {
     /// The status is in neither `probe.executed` nor `probe.not_executed`.
     #[error("probe.path: status {} is not in probe.executed", .0.as_u16())]
     UnlistedStatus(StatusCode),
+    /// A lookup service has found the operation in another state than that of a success.
+    #[error("the lookup service answered 409, so the operation exists but has not succeeded")]
+    NotSucceeded,
     /// The status of a probe by status says "executed", but the probe depends on time and the
     /// response's `Date` is unusable. Unlike other reasons, this one keeps a control from passing.
     #[error(transparent)]
@@ -130,6 +137,12 @@ pub enum InconclusiveReason {
     /// No recent element matches, but one that is not old nearly matches.
     #[error("a result differs from probe.match only in the format of a number or member")]
     NearMatch,
+    /// No recent element matches, but one that is not old only has other values for constants.
+    #[error("a result has another state than the constant in probe.match")]
+    OtherState,
+    /// No recent element matches, but one that is not old may still be the operation's.
+    #[error("a result may be the operation's, but lacks a value in probe.match")]
+    PartialMatch,
     /// No recent element matches, but the other elements do not prove absence.
     #[error("{0}")]
     AbsenceUnproven(MatchCounts),
@@ -211,8 +224,36 @@ pub fn parse_time(text: &str) -> Option<i64> {
     Some(time.unix_timestamp())
 }
 
+/// What a value in `probe.match` says about an element.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Role {
+    /// A constant. The operation's element can have another value, before or instead of this one.
+    State,
+    /// No other operation's element has this value.
+    Stamp,
+    /// Another operation's element can have this value too. That includes a key, which can be used
+    /// again after its record has expired.
+    Request,
+}
+
+impl Role {
+    fn of(template: &Template) -> Self {
+        if template.is_constant() {
+            Self::State
+        } else if template
+            .placeholders()
+            .any(|one| *one == Placeholder::Stamp)
+        {
+            Self::Stamp
+        } else {
+            Self::Request
+        }
+    }
+}
+
 struct ExpectedMember<'s> {
     pointer: &'s JsonPointer,
+    role: Role,
     value: String,
     /// `value` as a number. A client can make it long, so it is not parsed again for each element.
     number: Option<Number>,
@@ -221,6 +262,10 @@ struct ExpectedMember<'s> {
 impl ExpectedMember<'_> {
     fn is_in(&self, element: RawJson<'_>) -> bool {
         self.pointer.scalar(element).as_ref() == Some(&self.value)
+    }
+
+    fn has_other_state(&self, element: RawJson<'_>) -> bool {
+        self.role == Role::State && matches!(self.pointer.select(element), Ok(Some(_)))
     }
 
     /// Returns whether the member is repeated or unreadable in `element`, or is the expected number
@@ -269,9 +314,31 @@ impl<'s> Expected<'s> {
         self.members.iter().all(|member| member.is_in(element))
     }
 
-    fn nearly_matches(&self, element: RawJson<'_>) -> bool {
-        self.differences(element)
-            .all(|member| member.may_be_in(element))
+    /// Fails if `element`, which does not match, may still be the operation's.
+    fn rule_out(&self, element: RawJson<'_>) -> Result<(), InconclusiveReason> {
+        let (equal, different): (Vec<_>, Vec<_>) = self
+            .members
+            .iter()
+            .partition(|member| member.is_in(element));
+
+        if different.iter().all(|member| member.may_be_in(element)) {
+            return Err(InconclusiveReason::NearMatch);
+        }
+        if different
+            .iter()
+            .all(|member| member.has_other_state(element))
+        {
+            return Err(InconclusiveReason::OtherState);
+        }
+
+        let has_stamp = equal.iter().any(|member| member.role == Role::Stamp);
+        let is_of_other_request = different
+            .iter()
+            .any(|member| member.role != Role::State && !member.may_be_in(element));
+        if has_stamp || !is_of_other_request {
+            return Err(InconclusiveReason::PartialMatch);
+        }
+        Ok(())
     }
 
     fn differences(&self, element: RawJson<'_>) -> impl Iterator<Item = &ExpectedMember<'s>> {
@@ -296,6 +363,9 @@ impl ProbePlan {
         let status = response.status;
         let is_executed_status = self.is_executed_status(status);
         if !is_executed_status && !self.is_not_executed_status(status) {
+            if self.upstream.is_some() && status == StatusCode::CONFLICT {
+                return Err(InconclusiveReason::NotSucceeded);
+            }
             return Err(InconclusiveReason::UnlistedStatus(status));
         }
 
@@ -373,8 +443,8 @@ impl Search {
 
         // Neither verdict is safe while an element may still be the operation's.
         for &element in &elements {
-            if age_rule.age(element) != Age::Old && expected.nearly_matches(element) {
-                return Err(InconclusiveReason::NearMatch);
+            if age_rule.age(element) != Age::Old {
+                expected.rule_out(element)?;
             }
         }
 
@@ -397,6 +467,7 @@ impl Search {
                 .map_err(InconclusiveReason::UnusablePlaceholder)?;
             members.push(ExpectedMember {
                 pointer: &condition.pointer,
+                role: Role::of(&condition.value),
                 number: Number::parse(&value),
                 value,
             });
@@ -534,7 +605,7 @@ mod tests {
     };
     use super::*;
     use crate::idempotency::{
-        policy::probe_plan::{MatchCondition, ProbePath, Template},
+        policy::probe_plan::{MatchCondition, ProbePath},
         samples,
     };
 
@@ -706,6 +777,64 @@ mod tests {
         ] {
             let verdict = Response::ok("1", body).verdict(&plan);
             assert_eq!(verdict, Err(InconclusiveReason::NearMatch), "{body}");
+        }
+    }
+
+    /// Returns a search for an element that has `identifier` at `/r`, and "paid" at `/s`.
+    fn search_with_state(identifier: &str, settings: &[Setting]) -> ProbePlan {
+        let mut plan = search(settings);
+        plan.search.as_mut().unwrap().conditions = [("/r", identifier), ("/s", "paid")]
+            .map(|(pointer, value)| MatchCondition {
+                pointer: JsonPointer::parse(pointer).unwrap(),
+                value: Template::parse(value).unwrap(),
+            })
+            .to_vec();
+        plan
+    }
+
+    #[test]
+    fn element_in_another_state_proves_nothing() {
+        use InconclusiveReason::{OtherState, PartialMatch};
+
+        for identifier in ["{stamp}", "{key}"] {
+            let plan = search_with_state(identifier, &[Results, Total]);
+
+            for (total, body, expected) in [
+                ("1", r#"[{M, "s": "paid"}]"#, Ok(Executed)),
+                ("2", r#"[{M, "s": "no"}, {M, "s": "paid"}]"#, Ok(Executed)),
+                ("1", r#"[{M, "s": "no"}]"#, Err(OtherState)),
+                ("1", r#"[{M, "s": null}]"#, Err(OtherState)),
+                ("1", "[{M}]", Err(PartialMatch)),
+                ("1", r#"[{M, M, "s": "no"}]"#, Err(PartialMatch)),
+                (
+                    "2",
+                    r#"[{X, "s": "no"}, {X, "s": "paid"}]"#,
+                    Ok(NotExecuted),
+                ),
+            ] {
+                assert_eq!(Response::ok(total, body).verdict(&plan), expected, "{body}");
+            }
+        }
+    }
+
+    #[test]
+    fn old_element_in_another_state_is_not_the_operations() {
+        let plan = search_with_state("{key}", &[Results, Total, Timestamp]);
+
+        for (time, expected) in [(1, NotExecuted), (999, Inconclusive), (1000, Inconclusive)] {
+            let body = format!(r#"[{{M, "s": "no", "t": {time}}}]"#);
+            assert_conclusion(&plan, &Response::ok("1", &body), expected);
+        }
+    }
+
+    #[test]
+    fn other_value_rules_out_an_element_with_the_key_but_not_with_the_stamp() {
+        for (identifier, expected) in [("{key}", NotExecuted), ("{stamp}", Inconclusive)] {
+            let mut plan = search_with_state(identifier, &[Results, Total]);
+            plan.search.as_mut().unwrap().conditions[1].value =
+                Template::parse("{json:/amount}").unwrap();
+
+            assert_conclusion(&plan, &Response::ok("1", r#"[{M, "s": 1}]"#), expected);
         }
     }
 

@@ -42,7 +42,7 @@ use super::{
 };
 use crate::idempotency::{
     policy::{OnStoreDown, Policy},
-    record::{FirstAttempt, Record, StoredRecord, WallMillis, response::StoredResponse},
+    record::{Record, StoredRecord, WallMillis, response::StoredResponse},
 };
 
 /// How many times one request may report [`Event::Start`] without waiting for the upstream. A
@@ -100,9 +100,9 @@ pub enum Step {
     },
     /// Rewrite this expired claim as an unknown outcome. Report `Done` or `Conflict`.
     MarkExpired(Box<Record>),
-    /// Probe the upstream and report `Probed`, or `Conflict` if another request's probe may have
-    /// changed the record.
-    Probe(FirstAttempt),
+    /// Probe the upstream for this record's operation. Report `Probed`, or `Conflict` if another
+    /// request's probe may have changed the record.
+    Probe(Box<Record>),
     /// Complete this record with a probe's response, if its outcome is still unknown. Report `Done`
     /// or `Conflict`.
     Resolve(Box<Record>, StoredResponse),
@@ -760,12 +760,9 @@ impl Acquire {
         }
         self.probes += 1;
 
-        let step = Step::Probe(record.first_attempt());
-        let pending = Pending::Probe {
-            record: Box::new(record),
-            settlement,
-        };
-        self.issue(pending, step)
+        let record = Box::new(record);
+        let step = Step::Probe(record.clone());
+        self.issue(Pending::Probe { record, settlement }, step)
     }
 
     fn on_probe(

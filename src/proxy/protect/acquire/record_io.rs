@@ -8,7 +8,7 @@ use oncegate_core::idempotency::{
     SwapResult, UnknownReason, Write,
     policy::OnUnknown,
     protocol::acquire::{Event, ProbeOutcome, Step, UpstreamNeed},
-    record::{FirstAttempt, Resolver},
+    record::Resolver,
 };
 use tokio::time::Instant;
 
@@ -429,11 +429,11 @@ impl<'a> RecordIo<'a> {
         event
     }
 
-    /// Asks the upstream whether `attempt` was executed, or waits for another request that is
-    /// asking already. Either counts towards the route's `max_executions`.
+    /// Asks the upstream whether the operation of `record` was executed, or waits for another
+    /// request that is asking already. Either counts towards the route's `max_executions`.
     pub(super) async fn probe(
         &mut self,
-        attempt: FirstAttempt,
+        record: &Record,
         wait: &WaitState,
         access: &mut AccessLog,
     ) -> Event {
@@ -449,7 +449,7 @@ impl<'a> RecordIo<'a> {
             event,
             guard,
             address,
-        } = probe::probe(self.operation, attempt, wait, self.read_started).await;
+        } = probe::probe(self.operation, record, wait, self.read_started).await;
         self.probed = address;
         self.probe_guard = guard;
         access.timings.upstream += started.elapsed();

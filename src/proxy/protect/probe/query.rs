@@ -16,7 +16,11 @@ use oncegate_core::idempotency::{
         Policy,
         probe_plan::{Placeholder, ProbePath, ProbeRequest, Search, Values},
     },
-    probe::{control::Control, decoy::decoy, verdict::Verdict},
+    probe::{
+        control::Control,
+        decoy::decoy,
+        verdict::{InconclusiveReason, Verdict},
+    },
     record::response::{is_replayable, replayable_headers},
 };
 
@@ -87,9 +91,10 @@ impl<'a> Probe<'a> {
         let fetched = without_api_error(policy, "probe.path", fetched)?;
 
         let response = fetched.response();
-        match plan.verdict(subject.started_at, values, &response)? {
-            Verdict::Executed(_) => {}
-            Verdict::NotExecuted => return Ok(Proof::NotExecuted),
+        match plan.verdict(subject.started_at, values, &response) {
+            Ok(Verdict::Executed(_)) => {}
+            Ok(Verdict::NotExecuted) => return Ok(Proof::NotExecuted),
+            Err(reason) => return Err(self.failure(plan, subject, reason).await),
         }
 
         self.pass_control(plan, subject).await?;
@@ -119,9 +124,10 @@ impl<'a> Probe<'a> {
             trace.extend(search.describe_closest(body, values));
         }
 
-        let element = match plan.verdict(subject.started_at, values, &response)? {
-            Verdict::Executed(element) => element,
-            Verdict::NotExecuted => return Ok(Proof::NotExecuted),
+        let element = match plan.verdict(subject.started_at, values, &response) {
+            Ok(Verdict::Executed(element)) => element,
+            Ok(Verdict::NotExecuted) => return Ok(Proof::NotExecuted),
+            Err(reason) => return Err(self.failure(plan, subject, reason).await),
         };
 
         self.pass_control(plan, subject).await?;
@@ -150,6 +156,28 @@ impl<'a> Probe<'a> {
         };
 
         Ok(Proof::Executed(to_stored(policy, plan, to_replay)))
+    }
+
+    /// Converts the `reason` for which a query proves nothing. Another state shows that the probe
+    /// can find the operation, so it needs a control, as "executed" does.
+    async fn failure(
+        &mut self,
+        plan: &ProbePlan,
+        subject: &Subject,
+        reason: InconclusiveReason,
+    ) -> Failure {
+        let is_other_state = matches!(
+            reason,
+            InconclusiveReason::OtherState | InconclusiveReason::NotSucceeded
+        );
+        if !is_other_state || !has_control(&self.requester.route.policy, plan) {
+            return reason.into();
+        }
+
+        match self.pass_control(plan, subject).await {
+            Ok(()) => Failure::OtherState(reason),
+            Err(failure) => failure,
+        }
     }
 
     async fn pass_control(&mut self, plan: &ProbePlan, subject: &Subject) -> Result<(), Failure> {

@@ -4,6 +4,9 @@
 //! example because it reads a search index, could also miss an operation whose outcome is unknown,
 //! and the retry would be a duplicate. Its "not executed" is therefore trusted only if it has found
 //! an operation, and missed none in the last hour.
+//!
+//! An operation in another state counts as found, because an API may answer 201 while a payment is
+//! pending. The probe does not say "not executed" about it, so it causes no duplicate.
 
 use std::{sync::Arc, time::Duration};
 
@@ -47,6 +50,8 @@ pub(crate) enum Absence {
 pub(crate) struct History {
     last_started: Option<BootTime>,
     pub(crate) has_found: bool,
+    /// Whether a verification has found its operation in the state of a success.
+    pub(crate) has_confirmed: bool,
     last_missed: Option<BootTime>,
     last_failed_control: Option<BootTime>,
     /// The number of verifications since the last find or miss.
@@ -240,7 +245,11 @@ impl VerificationContext {
         record_control(&self.proxy, &self.config, &self.route, control);
 
         let verdict = match outcome {
-            Ok(Proof::Executed(_)) => self.record_find(),
+            Ok(Proof::Executed(_)) => {
+                self.with_history(|history| history.has_confirmed = true);
+                self.record_find()
+            }
+            Err(Failure::OtherState(_)) => self.record_find(),
             Ok(Proof::NotExecuted) => self.record_miss(),
             Err(failure) => self.record_inconclusive(&failure),
         };

@@ -116,6 +116,11 @@ impl Template {
         self.parts.iter().map(|part| &part.placeholder)
     }
 
+    /// Returns whether the template has no placeholder, and so is the same for every operation.
+    pub(crate) fn is_constant(&self) -> bool {
+        self.parts.is_empty()
+    }
+
     /// Returns `(name, placeholder)` pairs, in order. The name is the text between the braces.
     pub fn named_placeholders(&self) -> impl Iterator<Item = (&str, &Placeholder)> {
         self.parts

@@ -183,7 +183,7 @@ fn takeover(previous: Box<Record>) -> Step {
 }
 
 fn probe() -> Step {
-    Step::Probe(record(UNKNOWN).first_attempt())
+    Step::Probe(record(UNKNOWN))
 }
 
 fn replay() -> Step {
@@ -392,7 +392,10 @@ fn execution_confirmed_by_a_probe_is_never_repeated() {
         // An expired claim may be released at any time, so its absence alone would allow a new
         // claim. Only the probe's verdict makes the request refuse one below.
         let mut request = Request::claiming(probe_policy());
-        assert_eq!(request.next(expired_claim()), probe());
+        assert_eq!(
+            request.next(expired_claim()),
+            Step::Probe(record(State::Claimed))
+        );
         assert_eq!(request.next(executed()), resolve);
         assert_eq!(request.next(result_of_resolving), Step::Read);
 
