@@ -7,8 +7,9 @@ Used by the quick start, the tutorial and docker/compose.yaml. Needs only the Py
     GET  /me               returns the ID of the user whose Bearer token is in USERS, or 401
     GET  /health           returns 200
 
-Two optional members of the request body simulate failures after the payment is created:
+Three optional members of the request body simulate failures after the payment is created:
 
+    "decline": true        gives the payment the status "declined" instead of "paid", and returns 402
     "drop_response": true  closes the connection without responding
     "seconds": 3           delays the response by three seconds
 
@@ -39,6 +40,7 @@ def create_payment(amount, order):
     with LOCK:
         payment = {"id": f"pay_{len(LEDGER) + 1}", "amount": amount}
         payment.update({name: order[name] for name in OPTIONAL_MEMBERS if name in order})
+        payment["status"] = "declined" if order.get("decline") else "paid"
         if FILE:
             with open(FILE, "a", encoding="ascii") as file:
                 file.write(json.dumps(payment) + "\n")
@@ -84,6 +86,8 @@ class Payments(BaseHTTPRequestHandler):
         if order.get("drop_response"):
             self.close_connection = True
             return None
+        if payment["status"] == "declined":
+            return self.respond(402, payment)
         return self.respond(201, payment, {"Location": f"/api/payments/{payment['id']}"})
 
     def do_GET(self):

@@ -1,8 +1,8 @@
 """An example lookup service for `probe.upstream`. Usage: python3 lookup_service.py DATABASE [PORT]
 
-GET /transfers/KEY?to=TO&amount=AMOUNT&user=USER&password=PASSWORD returns the SOAP response for that user's transfer,
-404 if there is none, or 403 if the password is wrong or the transfer is another user's.
-See docs/reference/probes.md#lookup-services."""
+GET /transfers/KEY?to=TO&amount=AMOUNT&user=USER&password=PASSWORD returns the SOAP response for that user's transfer
+if it is paid, 409 if it has any other status, and 404 only if there is none. It returns 403 if the password is wrong or
+the transfer is another user's. See docs/reference/probes.md#lookup-services."""
 
 import hashlib
 import hmac
@@ -14,8 +14,10 @@ from urllib.parse import parse_qsl, unquote
 
 # The other values are compared too, because a key can be used again after its record has expired.
 # oncegate trims XML text, but the API may have stored the whitespace.
-QUERY = """SELECT id, owner FROM transfers
-    WHERE trim(request_id, char(9, 10, 13, 32)) = ? AND trim(recipient, char(9, 10, 13, 32)) = ? AND amount = ?"""
+# The status is no filter, or a pending transfer would be made again. It only puts a paid retry before a declined one.
+QUERY = """SELECT id, owner, status FROM transfers
+    WHERE trim(request_id, char(9, 10, 13, 32)) = ? AND trim(recipient, char(9, 10, 13, 32)) = ? AND amount = ?
+    ORDER BY status = 'paid' DESC"""
 RESPONSE = """<s:Envelope xmlns:s="http://schemas.xmlsoap.org/soap/envelope/"><s:Body>\
 <TransferResponse xmlns="urn:bank"><TransferResult>{:d}</TransferResult></TransferResponse>\
 </s:Body></s:Envelope>"""
@@ -50,10 +52,12 @@ class Lookup(BaseHTTPRequestHandler):
             return self.send_error(503)
         if row is None:
             return self.send_error(404)
-        transfer, owner = row
+        transfer, owner, status = row
         # A 404 would repeat the transfer if the API has stored the name in another spelling.
         if owner != fields["user"]:
             return self.send_error(403)
+        if status != "paid":
+            return self.send_error(409)
         body = RESPONSE.format(transfer).encode()
         self.send_response(200)
         self.send_header("Content-Type", "text/xml; charset=utf-8")

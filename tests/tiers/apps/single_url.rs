@@ -40,7 +40,8 @@ impl Service {
             dir: TempDir::new().unwrap(),
         };
         for table in ["transfers", "refunds", "vouchers"] {
-            let columns = "id INTEGER PRIMARY KEY, owner, request_id, recipient, amount INTEGER";
+            let columns = "id INTEGER PRIMARY KEY, owner, request_id, recipient, amount INTEGER, \
+                           status DEFAULT 'paid'";
             service
                 .connect()
                 .execute_batch(&format!("CREATE TABLE {table} ({columns})"))

@@ -133,11 +133,13 @@ impl Deployment {
         let mut users = python("tests/tiers/apps/soap_users.py");
         assert!(users.args(["alice", "bob"]).status().unwrap().success());
         let database = Connection::open(&path).unwrap();
-        let columns = "id INTEGER PRIMARY KEY, owner, request_id, recipient, amount INTEGER";
+        let columns = "id INTEGER PRIMARY KEY, owner, request_id, recipient, amount INTEGER, \
+                       status DEFAULT 'paid'";
         database
             .execute_batch(&format!(
                 "CREATE TABLE transfers ({columns});
-                 INSERT INTO transfers VALUES (1, 'alice', '{old_key}', 'Zoë & Co A/S +1', 5)"
+                 INSERT INTO transfers
+                 VALUES (1, 'alice', '{old_key}', 'Zoë & Co A/S +1', 5, 'paid')"
             ))
             .unwrap();
 
@@ -223,6 +225,36 @@ fn faults_are_resolved_by_the_example_lookup_service() {
         .send(&transfer(&key(3), 900, "e"))
         .assert_executed(200);
     assert_eq!(api.executions_total(), 3);
+}
+
+#[test]
+fn transfer_that_is_not_paid_is_neither_replayed_nor_repeated() {
+    let deployment = Deployment::start(&key(3));
+    let (proxy, database) = (&deployment.proxy, &deployment.database);
+    proxy.send(&transfer(&key(1), 1, "a")).assert_executed(200);
+    let checks = "oncegate_probe_checks_total{route=\"transfer\",verdict=\"executed\"}";
+    proxy.wait_until("a check has passed", || {
+        Scrape::fetch(proxy).get(checks) > 0.0
+    });
+
+    let request = transfer(&key(2), 1, "fail-after");
+    proxy.send(&request).assert_marked(500, "unknown");
+    for status in ["pending", "declined"] {
+        let update = "UPDATE transfers SET status = ? WHERE id = 3";
+        database.execute(update, [status]).unwrap();
+        proxy
+            .send(&request)
+            .assert_problem(409, "outcome-unknown", "unknown");
+    }
+
+    // A fault in `release_if` can leave a declined row before that of the successful retry.
+    let insert = "INSERT INTO transfers \
+                  SELECT 4, owner, request_id, recipient, amount, 'paid' FROM transfers \
+                  WHERE id = 3";
+    database.execute_batch(insert).unwrap();
+    let replay = proxy.send(&request).assert_replayed(200).text();
+    assert!(replay.contains("<TransferResult>4<"), "{replay}");
+    assert_eq!(deployment.api.executions_total(), 2);
 }
 
 #[test]

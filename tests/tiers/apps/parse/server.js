@@ -18,6 +18,7 @@ const payment = {
     idempotencyKey: { type: "String" },
     reference: { type: "String" },
     payer: { type: "String" },
+    status: { type: "String" },
   },
   classLevelPermissions: { create: users, find: users, get: users, update: users },
 };
@@ -28,9 +29,10 @@ const order = {
   classLevelPermissions: { create: users },
 };
 
-/** Names the payer, and hides the payment from other users unless it has its own ACL. */
+/** Marks the payment as paid, names the payer, and hides it from other users unless it has its own ACL. */
 function cloud(Parse) {
   Parse.Cloud.beforeSave("Payment", ({ object, user, master }) => {
+    object.set("status", "paid");
     if (master) {
       return;
     }

@@ -14,7 +14,8 @@ const [apiPort, controlPort] = process.argv.slice(2).map(Number);
 const typeDefs = `
   input Details { amount: Int!, reference: String }
   type Payload { id: Int, userErrors: [String!]! }
-  type Transfer { id: Int!, reference: String }
+  enum Status { PAID, DECLINED }
+  type Transfer { id: Int!, reference: String, status: Status! }
   type User { id: ID! }
   type Query { balance: Int, me: User, transfers(reference: String!): [Transfer!]! }
   type Mutation {
@@ -39,7 +40,7 @@ function insert(_parent, { input }, { user, key }) {
   }
 
   const id = rows.length;
-  rows.push({ id, user, key, reference: input.reference });
+  rows.push({ id, user, key, reference: input.reference, status: "PAID" });
   return { id, userErrors: [] };
 }
 

@@ -55,7 +55,7 @@ api_on_the_host() {
 
     start_printed 'oncegate drill'
     wait_until 60 "the drill listens" has_printed relaying
-    expect "the drill's client" '{"id": "pay_2", "amount": 4200}' \
+    expect "the drill's client" '{"id": "pay_2", "amount": 4200, "status": "paid"}' \
         "$(curl --silent --retry 3 --retry-all-errors http://127.0.0.1:8000/api/payments \
             -H 'Authorization: Bearer alice' -H "Idempotency-Key: $(openssl rand -hex 16)" -d '{"amount": 4200}')"
     interrupt

@@ -6,6 +6,7 @@ mod control;
 mod lookup_service;
 mod search;
 mod stamp;
+mod state;
 mod time;
 mod verdicts;
 mod verification;

@@ -20,7 +20,7 @@ fn operator_resolves_an_unknown_outcome_and_a_stored_error() {
 fn probe_recovers_a_lost_response() {
     let mut terminal = Terminal::open();
     terminal.follow(&Page::guide("probes"));
-    terminal.expect_payments(2);
+    terminal.expect_payments(3);
 }
 
 #[test]

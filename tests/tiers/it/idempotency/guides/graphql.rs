@@ -15,21 +15,24 @@ use crate::support::{
 const EXAMPLE: &str = "docs/examples/graphql.toml";
 
 /// Starts an API that answers a mutation with 200 and its `X-Reply`. It also answers the example's
-/// two queries, and finds a transfer for each stamp that a mutation has carried.
+/// two queries, and finds a transfer for each stamp that a mutation has carried. Its status is
+/// that mutation's `X-Status`, or else `PAID`.
 fn start_api() -> Upstream {
-    let references = Mutex::new(Vec::new());
+    let transfers = Mutex::new(Vec::new());
 
     Upstream::start(Script::on_request(move |exchange| {
         let call: Value = serde_json::from_slice(&exchange.request.body.bytes).unwrap();
-        let mut references = references.lock().unwrap();
+        let mut transfers = transfers.lock().unwrap();
 
         let reply = if let Some(reply) = exchange.request.header("X-Reply") {
             exchange.execute();
-            references.push(call["variables"]["input"]["reference"].clone());
+            let reference = &call["variables"]["input"]["reference"];
+            let status = exchange.request.header("X-Status").unwrap_or("PAID");
+            transfers.push(json!({ "id": 1, "reference": reference, "status": status }));
             reply.to_owned()
         } else if let Some(reference) = call.pointer("/variables/reference") {
-            let transfer = json!({ "id": 1, "reference": reference });
-            let found = Vec::from_iter(references.contains(reference).then_some(transfer));
+            let latest = transfers.iter().rfind(|one| one["reference"] == *reference);
+            let found = Vec::from_iter(latest);
             json!({ "data": { "transfers": found } }).to_string()
         } else {
             json!({ "data": { "me": { "id": "a" } } }).to_string()
@@ -86,6 +89,23 @@ fn only_the_named_mutation_is_stamped_and_recovered() {
         proxy.send(&failing).assert_replayed(200);
         assert_eq!(api.executions(key), 1);
     }
+}
+
+#[test]
+fn declined_transfer_is_not_replayed_as_a_success() {
+    let api = start_api();
+    let proxy = Proxy::with_printed_file(&api.url(), &read_repo_file(EXAMPLE));
+    let call = json!({ "operationName": "CreateTransfer", "variables": { "input": {} } });
+    let reply = json!({ "data": { "createTransfer": { "userErrors": ["declined"] } } });
+    let declined = post("/graphql", "k", &call, &reply).header("X-Status", "DECLINED");
+
+    proxy.send(&declined).assert_marked(200, "unknown");
+    proxy
+        .send(&declined)
+        .assert_problem(409, "outcome-unknown", "unknown");
+
+    proxy.wait_log_text("another state");
+    assert_eq!(api.executions("k"), 1);
 }
 
 /// Follows the upgrade step for a copy of the example that still has a lookup service.
