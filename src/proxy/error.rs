@@ -20,10 +20,10 @@ use super::{
     limits,
     reply::{
         Reply,
-        error_page::ProblemFormat,
         problem::{
             Problem, cause,
             detail::{self, ClientKey},
+            format::ProblemFormat,
         },
     },
     request::{RequestContext, validate::ProtocolError},

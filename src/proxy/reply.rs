@@ -4,7 +4,7 @@
 pub(super) mod content_coding;
 pub(crate) mod cors;
 pub(super) mod echo;
-pub(super) mod error_page;
+mod error_page;
 pub(super) mod problem;
 
 use bytes::Bytes;

@@ -36,7 +36,7 @@ use super::{
     ConfigSnapshot, Proxy,
     body::Body,
     limits::RoutePermit,
-    reply::{error_page::ProblemFormat, problem::Problem},
+    reply::problem::{Problem, format::ProblemFormat},
 };
 use crate::upstream::{
     LastAddress,
