@@ -39,7 +39,7 @@ use crate::{
     upstream::{Monitor, Upstream},
 };
 pub(crate) use crate::{
-    proxy::{ListenAddress, rejection_status, simulated},
+    proxy::{ListenAddress, rejection_status, simulated::SIMULATED_STATUS},
     report::Report,
     runtime::workers,
     store::{checks::id_settings::ChangePermission, migrate},

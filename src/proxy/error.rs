@@ -325,8 +325,13 @@ pub(super) async fn problem_reply(
         UnreadBody::Drain
     };
 
+    let format = if problem.kind == ProblemType::LoopDetected {
+        ProblemFormat::for_loop(&request.headers)
+    } else {
+        ProblemFormat::for_request(&request.headers)
+    };
+
     let status = problem.idempotency_status;
-    let format = ProblemFormat::for_request(&request.headers);
     let mut response = problem.into_response(format, error_json, &config.settings);
     discard_upload(request, upload, unread, response.headers_mut()).await;
     Reply {
@@ -344,7 +349,15 @@ mod tests {
     };
 
     use super::*;
-    use crate::proxy::reply::problem::tests::rejections;
+    use crate::proxy::{self, Settings, body::Body, reply::problem::tests::rejections};
+
+    fn into_document(problem: Problem) -> Response<Body> {
+        let settings = Settings {
+            problem_base: "urn:oncegate:problem:".to_owned(),
+            ..proxy::samples::settings()
+        };
+        problem.into_response(ProblemFormat::ProblemJson, None, &settings)
+    }
 
     fn all_errors() -> Vec<ProxyError> {
         let cause = Fault::ApiSlow.because("timed out");
@@ -397,7 +410,7 @@ mod tests {
             policy.scope.anonymous = anonymous;
 
             for error in all_errors() {
-                let response = error.to_problem(&policy, &headers, key).into_document("");
+                let response = into_document(error.to_problem(&policy, &headers, key));
                 let bytes = response.into_body().collect().await.unwrap().to_bytes();
                 let document: serde_json::Value = serde_json::from_slice(&bytes).unwrap();
 
@@ -479,7 +492,7 @@ mod tests {
         };
         let problem = error.to_problem(&policy, &HeaderMap::new(), ClientKey::Present);
 
-        let (head, body) = problem.into_document("urn:oncegate:problem:").into_parts();
+        let (head, body) = into_document(problem).into_parts();
         let bytes = body.collect().await.unwrap().to_bytes();
         Response::from_parts(head, String::from_utf8(bytes.to_vec()).unwrap())
     }
@@ -499,7 +512,7 @@ mod tests {
                       progress. Retry it later, unchanged, to get its response.";
         let document = concat!(
             r#"{"type":"urn:oncegate:problem:outcome-unknown","title":"Outcome not yet known","#,
-            r#""status":504,"detail":"DETAIL","#,
+            r#""status":504,"detail":"DETAIL","message":"DETAIL","#,
             r#""error":{"type":"api_error","code":"outcome-unknown","message":"DETAIL"}}"#,
         );
         assert_eq!(*response.body(), document.replace("DETAIL", detail));

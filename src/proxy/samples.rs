@@ -178,7 +178,7 @@ async fn proxy_for(target: Target, options: Options) -> Arc<Proxy> {
     Proxy::new(config, store, hash_key, shutdown, metrics, memory)
 }
 
-fn settings() -> Settings {
+pub(super) fn settings() -> Settings {
     Settings {
         listen: ListenAddress::Tcp("127.0.0.1:0".to_owned()),
         tls: None,

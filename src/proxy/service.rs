@@ -10,7 +10,7 @@ use http::{Request, Response, StatusCode, header, request::Parts};
 use http_body_util::BodyExt as _;
 use hyper::upgrade::OnUpgrade;
 use oncegate_core::{
-    idempotency::{Admission, PassthroughReason, Rejection, RequestHead},
+    idempotency::{Admission, CancelHeader, PassthroughReason, Rejection, RequestHead},
     routes::Routed,
 };
 
@@ -34,6 +34,7 @@ use super::{
         validate::{self, ProtocolError},
     },
     shadow::{self, AdmittedKey},
+    simulated,
 };
 use crate::{answer::IdempotencyStatus, fault::Cause, runtime::shutdown::Phase};
 
@@ -147,6 +148,11 @@ pub(crate) async fn respond(
             let (error, headers) = (ProxyError::from(rejection), &context.inbound.parts.headers);
             let key = ClientKey::new(has_enforced_key);
             Box::pin(error.into_reply(&context, &route, headers, key, &mut upload, access)).await
+        }
+        Admission::Protect(_) if let CancelHeader::Drill(error) = context.cancel => {
+            let key = ClientKey::new(has_enforced_key);
+            let reply = simulated::reply(error, &context, &route.policy, key, &mut upload, access);
+            Box::pin(reply).await
         }
         Admission::Protect(key) => {
             let protecting = protect(&context, &route, &key, &mut upload, parsed, access);

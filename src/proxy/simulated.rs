@@ -1,41 +1,66 @@
-//! The answers about an unknown outcome with the default settings, for `oncegate drill`.
+//! Shows `oncegate drill` the errors that a request would get if its outcome were unknown.
+//!
+//! They depend on the request, its route and the server's settings, so only the drill's target can
+//! build them. Nothing is read from the store or sent to the upstream.
 
-use http::{HeaderMap, Response};
-use oncegate_core::idempotency::{RecordId, UnknownReason, policy::OnUnknown};
+use http::{HeaderName, StatusCode};
+use oncegate_core::idempotency::{
+    Policy, RecordId, Rejection, UnknownReason, protocol::cancel::SimulatedError,
+};
 
 use super::{
-    body::Body,
+    access_log::AccessLog,
+    body::{UnreadBody, Upload, discard_upload},
     error,
     reply::{
-        add_idempotency_headers,
-        problem::{Problem, detail::ClientKey},
+        Reply,
+        problem::{Problem, cause, detail::ClientKey},
     },
+    request::RequestContext,
 };
-use crate::telemetry::timestamp;
+use crate::{
+    answer::{IdempotencyStatus, ProblemType},
+    telemetry::timestamp,
+};
 
-/// Returns the 504 for a request that the upstream has not answered in time.
-pub(crate) fn unanswered_request() -> Response<Body> {
-    respond(error::no_response(
-        UnknownReason::UpstreamTimeout,
-        &OnUnknown::Hold,
-        ClientKey::Present,
-    ))
-}
+/// The response header with the status that the simulated error would have.
+///
+/// The response itself is a 400. Anyone can ask for it, and a load balancer may eject an instance
+/// that answers 504.
+pub(crate) const SIMULATED_STATUS: HeaderName =
+    HeaderName::from_static("oncegate-simulated-status");
 
-/// Returns the 409 for a retry of that request.
-pub(crate) fn held_retry() -> Response<Body> {
-    respond(Problem::outcome_unknown(
-        &OnUnknown::Hold,
-        ClientKey::Present,
-        Some(timestamp::now()),
-    ))
-}
+pub(super) async fn reply(
+    error: SimulatedError,
+    context: &RequestContext,
+    policy: &Policy,
+    key: ClientKey,
+    upload: &mut impl Upload,
+    access: &mut AccessLog,
+) -> Reply {
+    let request = &context.inbound.parts;
+    let problem = match error {
+        SimulatedError::Timeout => {
+            error::no_response(UnknownReason::UpstreamTimeout, &policy.unknown, key)
+        }
+        SimulatedError::Retry => {
+            let since = Some(timestamp::now());
+            let rejection = Rejection::OutcomeUnknown { since };
+            Problem::rejection(&rejection, policy, &request.headers, key)
+        }
+    };
 
-fn respond(problem: Problem) -> Response<Body> {
-    let status = problem.idempotency_status;
-    let mut response = problem
-        .with_record_id(Some(RecordId([0; 32])))
-        .into_document("urn:oncegate:problem:");
-    add_idempotency_headers(response.headers_mut(), status, &HeaderMap::new());
-    response
+    let status = problem.status.as_u16().into();
+    let mut response = context.problem_response(problem.with_record_id(Some(RecordId([0; 32]))));
+    *response.status_mut() = StatusCode::BAD_REQUEST;
+    response.headers_mut().insert(SIMULATED_STATUS, status);
+
+    // Logs and metrics must not report an unknown outcome.
+    access.set_problem(&Problem::new(ProblemType::CancelUnsupported, "").with_cause(cause::DRILL));
+
+    discard_upload(request, upload, UnreadBody::Drain, response.headers_mut()).await;
+    Reply {
+        response,
+        status: Some(IdempotencyStatus::NotExecuted),
+    }
 }

@@ -39,16 +39,12 @@ def give_up(connection, method, path, headers, body, deadline):
 def decide(response):
     """Returns None if the cancellation must be repeated."""
     status, outcome = response.status, response.headers["Idempotency-Status"]
-    try:
-        problem = json.loads(response.body)
-        problem_type = problem["error"]["code"]
-    except (ValueError, LookupError, TypeError):
-        problem_type = None
+    problem = read_problem(response)
 
     if outcome == "cancelled":
         return "cancelled"
-    if outcome == "executed" and problem_type == "response-not-stored":
-        status = problem.get("original_status", status)
+    if outcome == "executed" and problem.get("error.code") == "response-not-stored":
+        status = int(problem.get("original_status", status))
     if outcome in ("executed", "replayed", "unrecorded") and 200 <= status < 300:
         return "compensate"
     if outcome in ("in-progress", "unknown"):
@@ -56,3 +52,14 @@ def decide(response):
     if outcome in (None, "not-executed") and status in (502, 503, 504):
         return None
     return "escalate"
+
+
+def read_problem(response: Response) -> dict[str, str]:
+    """Returns the members of an error from oncegate, which is plain text if the request accepts only XML."""
+    try:
+        if response.headers.get_content_type() == "text/plain":
+            return dict(line.split(": ", 1) for line in response.body.decode().splitlines())
+        problem = json.loads(response.body)
+        return {**problem, "error.code": problem["error"]["code"]}
+    except (ValueError, LookupError, TypeError):
+        return {}

@@ -18,7 +18,7 @@ use crate::plural::pluralize;
 pub(super) enum Fault {
     /// A broken connection
     LostResponse,
-    /// 504 `outcome-unknown`, and 409 for each retry. Needs --operations 1 and a command
+    /// The target's own `outcome-unknown` errors. Needs --operations 1 and a command
     Unknown,
 }
 
@@ -125,13 +125,21 @@ impl ObservedResponse {
     }
 }
 
-/// The writes, in the order of their answers.
 #[derive(Default)]
-pub(super) struct History(Vec<Write>);
+pub(super) struct History {
+    /// The writes, in the order of their answers.
+    writes: Vec<Write>,
+    /// What the target has answered instead of simulating an error.
+    failed_simulations: BTreeSet<String>,
+}
 
 impl History {
     pub(super) fn push(&mut self, write: Write) {
-        self.0.push(write);
+        self.writes.push(write);
+    }
+
+    pub(super) fn add_failed_simulation(&mut self, answer: String) {
+        self.failed_simulations.insert(answer);
     }
 
     pub(super) fn executions(&self) -> usize {
@@ -140,14 +148,14 @@ impl History {
 
     /// Returns the successes of one kind, with their positions.
     fn successes(&self, kind: Success) -> impl Iterator<Item = (usize, &Write)> {
-        let writes = self.0.iter().enumerate();
+        let writes = self.writes.iter().enumerate();
         writes.filter(move |(_, write)| write.answer.success == Some(kind))
     }
 
     /// Returns a line for each endpoint, such as `POST /pay: 1 x 201 executed, 1 x 201 replayed`.
     pub(super) fn answers(&self) -> String {
         let mut endpoints: BTreeMap<&str, BTreeMap<&str, usize>> = BTreeMap::new();
-        for write in &self.0 {
+        for write in &self.writes {
             let counts = endpoints.entry(&write.endpoint).or_default();
             *counts.entry(&write.answer.text).or_default() += 1;
         }
@@ -168,7 +176,10 @@ impl History {
     pub(super) fn failures(&self, fault: Fault, operations: usize, running: usize) -> Vec<Failure> {
         let describe = |write: &Write| format!("{} got {}", write.endpoint, write.answer.text);
 
-        let inconclusive = self.0.iter().filter(|write| self.may_hide_execution(write));
+        let inconclusive = self
+            .writes
+            .iter()
+            .filter(|write| self.may_hide_execution(write));
         let unanswered = (running > 0)
             .then(|| format!("{} had no answer at the end", pluralize(running, "write")));
 
@@ -188,6 +199,14 @@ impl History {
                 causes: "the target had a fault of its own, or the API outlasted a timeout; either \
                          may hide an execution",
                 next_step: "find the fault in the target's logs, and repeat the drill with new keys",
+            },
+            Failure {
+                name: "not-simulated",
+                findings: self.failed_simulations.clone(),
+                causes: "the target runs an older oncegate; a hop drops the header \
+                         Idempotency-Cancel, or replaces the target's 400",
+                next_step: "use the same release for the drill and its target, and let the hops \
+                            pass that header and that response",
             },
             Failure {
                 name: "no-record",
@@ -267,15 +286,15 @@ impl History {
 
     fn compare_with_most_similar(&self, loss: usize, paired: &BTreeSet<usize>) -> String {
         // An earlier success may be the first attempt, but an earlier failure explains nothing.
-        let earlier = (0..loss).filter(|&index| self.0[index].answer.success.is_some());
-        let most_similar = (loss + 1..self.0.len())
+        let earlier = (0..loss).filter(|&index| self.writes[index].answer.success.is_some());
+        let most_similar = (loss + 1..self.writes.len())
             .chain(earlier)
             .filter(|index| !paired.contains(index))
-            .map(|index| &self.0[index])
+            .map(|index| &self.writes[index])
             .map(|write| {
                 (
                     &write.answer.text,
-                    write.fields.differences(&self.0[loss].fields),
+                    write.fields.differences(&self.writes[loss].fields),
                 )
             })
             .min_by_key(|(_, names)| names.len());

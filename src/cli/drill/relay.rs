@@ -21,7 +21,13 @@ use hyper_util::{
     client::legacy::{Client, connect::HttpConnector},
     rt::{TokioExecutor, TokioIo},
 };
-use oncegate_core::routes::canonical;
+use oncegate_core::{
+    idempotency::{
+        policy::STATUS_HEADER,
+        protocol::cancel::{CANCEL_HEADER, SimulatedError},
+    },
+    routes::canonical,
+};
 use parking_lot::Mutex;
 use tokio::{
     io::AsyncWriteExt,
@@ -36,7 +42,7 @@ use super::{
     ignore::Ignored,
 };
 use crate::{
-    app::simulated,
+    app::SIMULATED_STATUS,
     cli::{error::CliError, output},
     http_client::{self, RequestError},
     tls,
@@ -186,7 +192,7 @@ impl Relay {
 
         let running = self.running.token();
         let started = Instant::now();
-        let (answer, mut response) = match self.forward(request, address).await {
+        let (answer, mut response) = match self.forward(request.clone(), address).await {
             Ok(response) => (ObservedResponse::of(&response), response),
             Err(error) => (ObservedResponse::missing(), bad_gateway(error)),
         };
@@ -205,20 +211,45 @@ impl Relay {
         // A slow response is stored only at its end, and an earlier retry would get a 409.
         while let Some(Ok(_)) = response.frame().await {}
 
-        let mut problem = match substitute {
+        let error = match substitute {
             Substitute::BrokenConnection => return Err(Loss),
-            Substitute::UnansweredRequest => simulated::unanswered_request(),
-            Substitute::HeldRetry => simulated::held_retry(),
+            Substitute::Error(error) => error,
         };
-        // Without these headers, a script on another origin would see a network error.
-        for (name, value) in response.headers() {
-            if name.as_str().starts_with("access-control-") {
-                problem.headers_mut().append(name, value.clone());
-            }
-        }
 
+        let simulated = self.simulate(error, request, address).await;
         self.sent_unknown.cancel();
-        Ok(problem.into_response())
+        Ok(simulated.unwrap_or_else(|answer| {
+            let reason = format!("the target has not simulated an error: {answer}");
+            self.history.lock().add_failed_simulation(answer);
+            refuse(StatusCode::BAD_GATEWAY, &reason)
+        }))
+    }
+
+    /// Asks the target for the `error` that it would send in answer to `request`.
+    ///
+    /// The target has a record of `request`, so a hop that drops the added header causes a replay.
+    ///
+    /// # Errors
+    /// Returns a description of any other answer.
+    async fn simulate(
+        &self,
+        error: SimulatedError,
+        mut request: Request<Bytes>,
+        address: SocketAddr,
+    ) -> Result<Response, String> {
+        let value = HeaderValue::from_static(error.into());
+        request.headers_mut().insert(CANCEL_HEADER, value);
+
+        let Ok(mut response) = self.forward(request, address).await else {
+            return Err(ObservedResponse::missing().text);
+        };
+        let status = response.headers_mut().remove(SIMULATED_STATUS);
+        let status = status.and_then(|value| StatusCode::from_bytes(value.as_bytes()).ok());
+
+        *response.status_mut() = status.ok_or_else(|| ObservedResponse::of(&response).text)?;
+        let unknown = HeaderValue::from_static("unknown");
+        response.headers_mut().insert(STATUS_HEADER, unknown);
+        Ok(response)
     }
 
     /// Adds `write` to the history. Returns `None` if the client gets the target's response.
@@ -231,10 +262,12 @@ impl Relay {
             }
             (Some(Success::Replayed), Fault::LostResponse) => ("replayed", None),
             (Some(Success::Executed), Fault::Unknown) if history.executions() == 0 => {
-                ("unknown", Some(Substitute::UnansweredRequest))
+                ("unknown", Some(Substitute::Error(SimulatedError::Timeout)))
             }
             (Some(Success::Executed), Fault::Unknown) => ("executed", None),
-            (Some(Success::Replayed), Fault::Unknown) => ("held", Some(Substitute::HeldRetry)),
+            (Some(Success::Replayed), Fault::Unknown) => {
+                ("held", Some(Substitute::Error(SimulatedError::Retry)))
+            }
             (Some(Success::NoRecord) | None, _) => {
                 history.push(write);
                 return None;
@@ -298,8 +331,7 @@ impl Relay {
 #[derive(Clone, Copy)]
 enum Substitute {
     BrokenConnection,
-    UnansweredRequest,
-    HeldRetry,
+    Error(SimulatedError),
 }
 
 /// Makes hyper give up a connection without writing a response.

@@ -225,6 +225,7 @@ pub(super) fn problem_schema() -> Value {
             "title": { "type": "string" },
             "status": { "type": "integer" },
             "detail": { "type": "string" },
+            "message": { "type": "string", "description": "A copy of detail." },
             "error": {
                 "type": "object",
                 "description": "The same error, in the shape that Stripe-style SDKs expect.",

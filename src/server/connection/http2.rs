@@ -102,6 +102,10 @@ impl Connection<'_> {
 async fn reject_headers() -> Result<Response<Body>, Infallible> {
     let mut response = Response::default();
     *response.status_mut() = StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE;
+
+    // Directus's SDK takes a response without a media type for a success.
+    let text = HeaderValue::from_static("text/plain");
+    response.headers_mut().insert(header::CONTENT_TYPE, text);
     Ok(response)
 }
 

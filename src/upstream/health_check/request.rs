@@ -37,6 +37,7 @@ pub(crate) enum CheckAnswer {
 
 impl CheckAnswer {
     /// Some servers answer 508 when they are overloaded, but not with a problem document.
+    /// `ProblemFormat::for_loop` gives oncegate's own 508 that media type.
     pub(crate) fn of_response(head: &response::Parts) -> Self {
         let content_type = head.headers.get(header::CONTENT_TYPE);
         let is_problem = content_type.is_some_and(|value| value == "application/problem+json");

@@ -200,13 +200,19 @@ impl Response {
     /// Returns the problem type without its URN prefix, or an empty string if the body is not a
     /// problem document.
     pub fn problem_type(&self) -> String {
-        if self.header("content-type") != Some("application/problem+json") {
-            return String::new();
+        let is_json = matches!(
+            self.header("content-type"),
+            Some("application/json" | "application/problem+json")
+        );
+        let document = serde_json::from_slice::<serde_json::Value>(&self.body).unwrap_or_default();
+
+        // The API's own JSON has the same media type.
+        match document["type"].as_str() {
+            Some(kind) if is_json && document["error"]["code"].is_string() => {
+                kind.trim_prefix("urn:oncegate:problem:").to_owned()
+            }
+            Some(_) | None => String::new(),
         }
-        let kind = self.json()["type"].as_str().unwrap_or_default().to_owned();
-        kind.strip_prefix("urn:oncegate:problem:")
-            .unwrap_or(&kind)
-            .to_owned()
     }
 
     /// Returns the status code, problem type and `Idempotency-Status`.

@@ -36,6 +36,7 @@ pub mod panics;
 pub mod port;
 pub mod postgres;
 pub mod probe;
+pub mod problems;
 pub mod proxy;
 pub mod redis;
 pub mod redis_topology;

@@ -11,6 +11,7 @@ mod console_verdicts;
 mod cors;
 mod cors_retries;
 mod credentials;
+mod error_formats;
 mod express;
 mod fastapi;
 mod give_up;

@@ -4,6 +4,7 @@ mod access_log;
 mod client_address;
 mod cors;
 mod cors_any_origin;
+mod error_formats;
 mod error_json;
 mod error_page;
 mod framing;

@@ -140,20 +140,23 @@ fn annotated_document_accepts_the_errors_of_both_the_api_and_oncegate() {
         assert_eq!(verdicts, expected, "{name}");
     }
 
-    let problems = [
+    let paths = [
         "/default",
         "/range",
         "/any-type",
         "/no-schema",
         "/no-content",
-    ]
-    .map(|path| {
-        json!({
-            "path": path, "status": 422, "type": PROBLEM, "body": problem.json(), "headers": {},
-        })
-    });
-    let verdicts = check_responses(workspace.path(), "new.yaml", &problems);
-    assert_eq!(verdicts, [true; 5]);
+    ];
+    for media_type in [JSON, PROBLEM] {
+        let problems = paths.map(|path| {
+            json!({
+                "path": path, "status": 422, "type": media_type, "body": problem.json(),
+                "headers": {},
+            })
+        });
+        let verdicts = check_responses(workspace.path(), "new.yaml", &problems);
+        assert_eq!(verdicts, [true; 5], "{media_type}");
+    }
 }
 
 #[test]

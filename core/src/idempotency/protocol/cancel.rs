@@ -57,6 +57,20 @@ pub enum CancelHeader {
     /// The header is repeated, has another value, or is spelled with an underscore. Ignoring it
     /// would execute an operation that the client wants to give up.
     Invalid,
+    /// `oncegate drill` asks what an error looks like. It uses this header because no release
+    /// forwards a request that has it.
+    Drill(SimulatedError),
+}
+
+/// An error that `oncegate drill` shows to a client. Its name is the value of the header.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString, strum::IntoStaticStr)]
+pub enum SimulatedError {
+    /// The upstream has not answered the request in time.
+    #[strum(serialize = "drill-timeout")]
+    Timeout,
+    /// The request is a retry of an operation whose outcome is unknown.
+    #[strum(serialize = "drill-retry")]
+    Retry,
 }
 
 impl CancelHeader {
@@ -76,11 +90,16 @@ impl CancelHeader {
             .filter(|(name, _)| is_cancel_header(name))
             .map(|(name, value)| (name.as_str(), trim_ows(value.as_bytes())))
             .collect();
-        let is_valid = lines == [(CANCEL_HEADER, b"true".as_slice())];
+        let header = match lines[..] {
+            [(CANCEL_HEADER, b"true")] => Self::Valid,
+            [(CANCEL_HEADER, value)] => String::from_utf8_lossy(value)
+                .parse()
+                .map_or(Self::Invalid, Self::Drill),
+            _ => Self::Invalid,
+        };
 
         remove_headers(headers, is_cancel_header);
-
-        if is_valid { Self::Valid } else { Self::Invalid }
+        header
     }
 
     /// Adjusts `admission`, the route's decision to protect, reject or only forward the request.
@@ -140,7 +159,7 @@ impl CancelHeader {
     ) -> Result<Intent, CancelRejection> {
         match self {
             Self::Absent => return Ok(Intent::Execute),
-            Self::Invalid => return Err(CancelRejection::InvalidHeader),
+            Self::Invalid | Self::Drill(_) => return Err(CancelRejection::InvalidHeader),
             Self::Valid => {}
         }
 
@@ -282,6 +301,10 @@ mod tests {
             (vec![other, (CANCEL_HEADER, "false")], CancelHeader::Invalid),
             (vec![other, (CANCEL_HEADER, "True")], CancelHeader::Invalid),
             (vec![other, (CANCEL_HEADER, "")], CancelHeader::Invalid),
+            (
+                vec![other, (CANCEL_HEADER, "drill-retry")],
+                CancelHeader::Drill(SimulatedError::Retry),
+            ),
             (vec![other, valid, valid], CancelHeader::Invalid),
             (vec![other, underscore], CancelHeader::Invalid),
             (vec![other, valid, underscore], CancelHeader::Invalid),

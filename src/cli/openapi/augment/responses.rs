@@ -19,7 +19,7 @@ const STATUS_HEADER: &str = "Idempotency-Status";
 
 /// The body of oncegate's errors on one route.
 struct ProblemBody {
-    media_type: &'static str,
+    media_types: &'static [&'static str],
     schema: Value,
 }
 
@@ -27,14 +27,14 @@ impl ProblemBody {
     fn of(policy: &Policy) -> Self {
         let Some(template) = &policy.error_json else {
             return Self {
-                media_type: "application/problem+json",
+                media_types: &["application/json", "application/problem+json"],
                 schema: json!({ "$ref": format!("#/components/schemas/{SCHEMA_NAME}") }),
             };
         };
 
         let example = serde_json::from_str(&template.to_string());
         Self {
-            media_type: "application/json",
+            media_types: &["application/json"],
             schema: schema_of(&example.expect("invariant: a template is JSON")),
         }
     }
@@ -93,7 +93,9 @@ impl OperationEditor<'_> {
             let header = json!({ "$ref": format!("#/components/headers/{STATUS_HEADER}") });
             get_or_insert(response, &["headers", STATUS_HEADER], header)?;
             if error_statuses.contains(status) {
-                self.allow_problem_body(response, &problem)?;
+                for media_type in problem.media_types {
+                    self.allow_body(response, media_type, &problem.schema)?;
+                }
                 self.make_headers_optional(response)?;
             }
         }
@@ -111,7 +113,9 @@ impl OperationEditor<'_> {
         let declared = &self.operation.value["responses"];
         let range = format!("{}XX", status / 100);
         let Some(overridden) = declared.get(range).or_else(|| declared.get("default")) else {
-            let content = json!({ problem.media_type: { "schema": problem.schema } });
+            let content: Map<_, _> = (problem.media_types.iter())
+                .map(|&name| (name.to_owned(), json!({ "schema": problem.schema })))
+                .collect();
             return Ok(json!({ "description": description, "content": content }));
         };
 
@@ -129,21 +133,22 @@ impl OperationEditor<'_> {
         Ok(response)
     }
 
-    /// Makes oncegate's problem document a valid body of `response`, beside any that is valid now.
-    fn allow_problem_body(
+    /// Makes the schema `problem` valid for the media type `name` of `response`, beside any body
+    /// that is valid now.
+    fn allow_body(
         &self,
         response: &mut Value,
-        body: &ProblemBody,
+        name: &str,
+        problem: &Value,
     ) -> Result<(), EditError> {
         let content = editable_map(get_or_insert(response, &["content"], json!({}))?)?;
         // Validators accept any body if a response describes none.
         if content.is_empty() {
-            content.insert(body.media_type.to_owned(), json!({}));
+            content.insert(name.to_owned(), json!({}));
             content.insert("*/*".to_owned(), json!({}));
         }
 
-        let problem = &body.schema;
-        let mut media_type = match media_type_for(body.media_type, content) {
+        let mut media_type = match media_type_for(name, content) {
             Some(declared) => self
                 .document
                 .copy(declared, &[])
@@ -161,7 +166,7 @@ impl OperationEditor<'_> {
             *schema = json!({ "anyOf": [schema, problem] });
         }
 
-        content.insert(body.media_type.to_owned(), media_type);
+        content.insert(name.to_owned(), media_type);
         Ok(())
     }
 

@@ -24,6 +24,7 @@ pub(crate) const UPLOAD_STALLED: Cause =
     Fault::UploadStalled.because("the client's upload stalled");
 pub(crate) const NO_CALLER: Cause =
     Cause::no_fault("the credential in `scope` is missing, repeated or split");
+pub(crate) const DRILL: Cause = Cause::no_fault("a drill has asked for a simulated error");
 pub(crate) const UNPROTECTED_METHOD: Cause = Cause::no_fault("the method is not protected");
 pub(crate) const UNDECIDED: Cause =
     Cause::no_fault("the request has no key, and `when` cannot be tested");

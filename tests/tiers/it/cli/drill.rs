@@ -6,6 +6,7 @@ use std::{
 };
 
 use flate2::{Compression, write::GzEncoder};
+use regex::Regex;
 
 use crate::support::{
     client::{HOST, Req, Response, parallel},
@@ -635,11 +636,8 @@ fn unknown_outcome_passes_only_with_one_execution_and_no_success() {
 }
 
 #[test]
-fn unknown_outcome_is_oncegates_problem_and_an_interrupted_command_does_not_pass() {
-    let upstream = Upstream::start(Script::on_request(|exchange| {
-        let headers = [("Access-Control-Allow-Origin", "*"), ("Location", "/pay/1")];
-        exchange.respond(201, &headers, b"paid");
-    }));
+fn interrupted_command_does_not_pass() {
+    let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
     let mut drill = Drill::start_unknown(proxy.address());
 
@@ -647,11 +645,104 @@ fn unknown_outcome_is_oncegates_problem_and_an_interrupted_command_does_not_pass
         let response = Req::pay("k").send(&drill.address);
 
         response.assert_problem(status, "outcome-unknown", "unknown");
-        assert_eq!(response.header("Access-Control-Allow-Origin"), Some("*"));
         assert!(!response.has_header("Location") && !response.is_replay());
     }
 
     drill.ctrl_c().expect_failures(&["command-failed"]);
+}
+
+/// Returns the parts of an error that do not depend on its record or its time.
+fn comparable(response: &Response) -> (u16, Vec<(String, String)>, String) {
+    let mut headers = response.headers_except_date();
+    headers
+        .iter_mut()
+        .for_each(|(name, _)| name.make_ascii_lowercase());
+    headers.sort();
+
+    let variable = Regex::new(r"[0-9a-f]{64}|[0-9-]{10}T[0-9:]{8}Z").unwrap();
+    let body = variable.replace_all(&response.text(), "…").into_owned();
+    (response.status, headers, body)
+}
+
+#[test]
+fn simulated_errors_are_those_that_the_target_sends() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        exchange.execute();
+        if exchange.request.operation().starts_with("real") {
+            // This returns when oncegate gives up, and closes the connection.
+            exchange.read_to_end();
+        } else {
+            exchange.respond(201, &[("Access-Control-Allow-Origin", "*")], b"paid");
+        }
+    }));
+    let proxy = Proxy::builder(&upstream)
+        .set("server", "problem_base = 'https://errors.test/'")
+        .set("cors", "allow_origins = ['https://shop.test']")
+        .set("upstream", "response_timeout = '2s'\nmax_execution = '2s'")
+        .route(
+            "name = 'own'\npath = '/pay'\nwhen = ['json:/op=own']\nconflict_status = 504\n\
+             error_json = { code = 100, error = '{detail}', type = '{type}' }",
+        )
+        .start();
+
+    let cases = [
+        ("{}", "Accept", "*/*"),
+        ("{}", "Accept", "application/problem+json"),
+        ("{}", "Accept", "text/xml"),
+        ("{}", "Accept", "text/html,application/xhtml+xml"),
+        ("{}", "Origin", "https://shop.test"),
+        (r#"{"op":"own"}"#, "Origin", "https://other.test"),
+    ];
+    for (index, (body, name, value)) in cases.into_iter().enumerate() {
+        let request = |key| {
+            Req::pay(&format!("{key}{index}"))
+                .body(body)
+                .header(name, value)
+        };
+        let mut drill = Drill::start_unknown(proxy.address());
+
+        for _ in ["first attempt", "retry"] {
+            let simulated = request("drilled").send(&drill.address);
+            let real = proxy.send(&request("real"));
+            assert_eq!(comparable(&simulated), comparable(&real));
+        }
+
+        drill.end_command(1).expect_failures(&[]);
+    }
+    assert_eq!(upstream.executions_total(), 2 * cases.len());
+}
+
+#[test]
+fn stranger_who_asks_for_a_simulated_error_gets_400_and_leaves_no_record() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).start();
+
+    for request in [Req::pay("k"), keyless(), Req::get("/")] {
+        let response = proxy.send(&request.header("Idempotency-Cancel", "drill-timeout"));
+        assert_eq!(response.status, 400);
+        assert_eq!(response.idempotency_status(), "not-executed");
+    }
+
+    assert_eq!(upstream.requests().len(), 0);
+    proxy.send(&Req::pay("k")).assert_executed(201);
+}
+
+#[test]
+fn target_that_simulates_no_error_does_not_pass() {
+    let target = Upstream::start(Script::on_request(|exchange| {
+        let mark = if exchange.execute() == 1 {
+            "executed"
+        } else {
+            "replayed"
+        };
+        exchange.respond(201, &[("Idempotency-Status", mark)], b"paid");
+    }));
+    let mut drill = Drill::start_unknown(&Address::Tcp(target.address()));
+
+    assert_eq!(Req::pay("k").send(&drill.address).status, 502);
+
+    let output = drill.end_command(1).expect_failures(&["not-simulated"]);
+    assert!(output.contains("201 replayed"), "{output}");
 }
 
 #[test]
@@ -694,7 +785,12 @@ fn answer_that_may_hide_an_execution_is_inconclusive() {
         let mut drill = Drill::start_unknown(&Address::Tcp(target.address()));
 
         attempt(&drill, &Req::pay("k"));
-        target.set_script(answering(201, Some("executed")));
+        target.set_script(Script::on_request(|exchange| {
+            match exchange.request.header("Idempotency-Cancel") {
+                Some(_) => exchange.respond(400, &[("Oncegate-Simulated-Status", "504")], b""),
+                None => exchange.respond(201, &[("Idempotency-Status", "executed")], b""),
+            }
+        }));
         attempt(&drill, &Req::pay("k"));
 
         drill.end_command(1).expect_failures(failures);

@@ -136,10 +136,10 @@ fn yaml_document_is_annotated_and_otherwise_preserved() {
         "There is a pet of this name already"
     );
     let too_large = &new["paths"]["/pets/{petId}/orders"]["post"]["responses"]["413"];
-    let problem = &too_large["content"]["application/problem+json"];
+    let problem = json!({ "schema": { "$ref": "#/components/schemas/IdempotencyProblem" } });
     assert_eq!(
-        problem["schema"]["$ref"],
-        "#/components/schemas/IdempotencyProblem"
+        too_large["content"],
+        json!({ "application/json": problem, "application/problem+json": problem })
     );
     assert_eq!(
         new["components"]["schemas"]["IdempotencyProblem"]["type"],
@@ -521,7 +521,8 @@ fn existing_responses_gain_the_problem_type_and_status_header() {
         json!({ "$ref": "#/components/schemas/IdempotencyProblem" }),
     );
     let both = json!({
-        "application/json": { "schema": own }, "application/problem+json": { "schema": problem }
+        "application/json": { "schema": { "anyOf": [own, problem] } },
+        "application/problem+json": { "schema": problem },
     });
     assert_eq!(responses["400"]["content"], both);
     assert_eq!(
@@ -593,8 +594,8 @@ fn added_status_keeps_the_response_that_it_overrides() {
         "The key was used for a different request (key-reused). Or: Invalid"
     );
     assert_eq!(
-        responses["503"]["content"]["application/json"],
-        responses["default"]["content"]["application/json"]
+        responses["503"]["content"]["application/json"]["schema"]["anyOf"][0],
+        responses["default"]["content"]["application/json"]["schema"]
     );
 
     assert_eq!(responses["503"]["headers"]["X-Trace"]["required"], false);

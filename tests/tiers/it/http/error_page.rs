@@ -1,13 +1,11 @@
 //! A browser's navigation gets oncegate's problems as a page.
 
-use std::{collections::BTreeSet, fs};
+use std::fs;
 
 use crate::support::{
-    cancel::{cancel, payment, with_verified_callers},
-    client::{Req, Response},
-    proxy::{Proxy, wait_listener_closed},
-    repo::table_column,
-    upstream::{Script, Upstream, refused_port},
+    client::Req,
+    proxy::Proxy,
+    upstream::{Script, Upstream},
 };
 
 const NAVIGATION: &str = "text/html,application/xhtml+xml,application/xml;q=0.9,*/*;q=0.8";
@@ -15,156 +13,6 @@ const HTML: &str = "text/html; charset=utf-8";
 
 fn in_browser(request: Req) -> Req {
     request.header("Accept", NAVIGATION)
-}
-
-/// Has `send` cause the same problem for a program and for a browser, and compares the responses.
-/// Returns the problem's type.
-#[track_caller]
-fn compare(request: Req, mut send: impl FnMut(&Req) -> Response) -> String {
-    let problem = send(&request.clone().header("Accept", "*/*"));
-    let page = send(&in_browser(request));
-
-    assert_eq!(page.status, problem.status, "{page:?}");
-    assert_eq!(page.header("content-type"), Some(HTML), "{page:?}");
-    for name in ["idempotency-status", "cache-control", "content-language"] {
-        assert_eq!(page.header(name), problem.header(name), "{name}");
-    }
-    assert_eq!(
-        page.has_header("retry-after"),
-        problem.has_header("retry-after")
-    );
-
-    let (problem_type, document) = (problem.problem_type(), problem.json());
-    let record_id = document["record_id"].as_str().unwrap_or_default();
-    let text = page.text();
-    assert!(text.contains("We could not confirm this request"), "{text}");
-    assert!(
-        text.contains(&format!("Reference: {problem_type} {record_id}<")),
-        "{text}"
-    );
-
-    problem_type
-}
-
-fn problems_of_requests() -> Vec<String> {
-    let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream)
-        .set("server", "body_timeout = '1s'")
-        .defaults("key = { required = true }")
-        .defaults("max_request_body = '1KiB'")
-        .start();
-    proxy.send(&Req::get("/"));
-    let own_name = upstream.last_request().headers("cdn-loop").join(", ");
-
-    let mut types = Vec::new();
-    for request in [
-        Req::post("/pay"),
-        Req::pay("\""),
-        Req::post("/pay").key("k1"),
-        Req::pay("k1").header("Authorization", "again"),
-        Req::pay("k1").body("x".repeat(2000)),
-        cancel(Req::pay("k1")),
-        Req::new("TRACE", "/"),
-        Req::get("/").header("Transfer-Encoding", "gzip, chunked"),
-        Req::get("/").header("CDN-Loop", &own_name),
-    ] {
-        types.push(compare(request, |request| proxy.send(request)));
-    }
-
-    let without_body = |request: &Req| proxy.send_raw(request.head_bytes()).response();
-    types.push(compare(Req::pay("k1"), without_body));
-
-    assert_eq!(upstream.requests().len(), 1);
-    types
-}
-
-fn problems_of_records() -> Vec<String> {
-    let upstream = Upstream::start(Script::on_request(|exchange| {
-        exchange.execute();
-        match exchange.request.operation().as_str() {
-            "lost" => exchange.close(),
-            _ => exchange.respond(201, &[], &[b'a'; 2048]),
-        }
-    }));
-    let proxy = with_verified_callers(Proxy::builder(&upstream))
-        .defaults("max_response_body = '1KiB'")
-        .start();
-    proxy.send(&payment("lost"));
-    proxy.send(&payment("large"));
-
-    let types = [
-        payment("lost"),
-        payment("large"),
-        payment("large").body("other"),
-        payment("large").header("X-Tenant", "other"),
-        cancel(payment("new")),
-    ]
-    .map(|request| compare(request, |request| proxy.send(request)));
-
-    assert_eq!(upstream.executions_total(), 2);
-    types.into()
-}
-
-fn problems_of_a_slow_api() -> Vec<String> {
-    let (upstream, latch) = Upstream::with_latch();
-    let proxy = Proxy::builder(&upstream)
-        .set("upstream", "response_timeout = '1s'")
-        .defaults("max_executions = 1")
-        .start();
-    let _running = Req::pay("k1").begin(proxy.address());
-    latch.wait_for_waiters(1);
-
-    let mut types = Vec::new();
-    for request in [Req::pay("k1"), Req::pay("k2"), Req::get("/")] {
-        types.push(compare(request, |request| proxy.send(request)));
-    }
-
-    let mut idle = vec![proxy.connect(), proxy.connect()];
-    for client in &mut idle {
-        client.expect_usable(&Req::new("TRACE", "/"));
-    }
-    proxy.sigterm();
-    wait_listener_closed(&proxy);
-    types.push(compare(Req::pay("k3"), |request| {
-        let mut client = idle.pop().unwrap();
-        client.send(&request.bytes());
-        client.response()
-    }));
-
-    types
-}
-
-fn problems_of_an_outage() -> Vec<String> {
-    let upstream = Upstream::payments();
-    let lookup = "name = 'user'\npath = '/user'\nscope = ['forward-auth']\n\
-                  forward_auth = { request = 'GET /me', identity = 'json:/id' }";
-    let proxy = Proxy::builder(&upstream)
-        .store(&format!("redis://127.0.0.1:{}", refused_port()))
-        .route(lookup)
-        .skip_ready_wait()
-        .start();
-    upstream.stop();
-
-    [
-        Req::get("/"),
-        Req::pay("k1"),
-        Req::post("/user").auth("a").key("k1"),
-    ]
-    .map(|request| compare(request, |request| proxy.send(request)))
-    .into()
-}
-
-#[test]
-fn browser_gets_every_problem_type_as_a_page() {
-    let types = [
-        problems_of_requests(),
-        problems_of_records(),
-        problems_of_a_slow_api(),
-        problems_of_an_outage(),
-    ];
-
-    let documented = table_column("docs/reference/http.md", "Problem types", 1);
-    assert_eq!(BTreeSet::from_iter(types.concat()), documented);
 }
 
 #[test]

@@ -275,17 +275,19 @@ fn over_100_headers_are_431_over_http2_with_cookie_counted_once() {
         for _ in 0..cookies {
             request = request.header("cookie", "a=1");
         }
-        client.send(request, b"").status
+        client.send(request, b"")
     };
 
-    assert_eq!(pay("k1", 101, 0), 431);
-    assert_eq!(pay("k1", 1900, 0), 431);
-    assert_eq!(pay("k1", 100, 150), 431);
+    for (other_headers, cookies) in [(101, 0), (1900, 0), (100, 150)] {
+        let response = pay("k1", other_headers, cookies);
+        assert_eq!(response.status, 431);
+        assert_eq!(response.header("content-type"), Some("text/plain"));
+    }
     assert_eq!(upstream.requests().len(), 0);
     proxy.wait_log_text("too many headers");
 
-    assert_eq!(pay("k1", 100, 0), 201);
-    assert_eq!(pay("k2", 99, 150), 201);
+    assert_eq!(pay("k1", 100, 0).status, 201);
+    assert_eq!(pay("k2", 99, 150).status, 201);
     assert_eq!(upstream.executions_total(), 2);
 }
 

@@ -18,15 +18,12 @@ fn assert_problem(
     problem_type: &str,
     extra_members: &[&str],
 ) -> BTreeMap<String, serde_json::Value> {
-    assert_eq!(
-        response.headers("content-type"),
-        ["application/problem+json"]
-    );
+    assert_eq!(response.headers("content-type"), ["application/json"]);
     assert_eq!(response.headers("content-language"), ["en"]);
     assert_eq!(response.headers("cache-control"), ["no-store"]);
     let document: BTreeMap<String, serde_json::Value> =
         serde_json::from_slice(&response.body).unwrap();
-    let mut members = vec!["detail", "error", "status", "title", "type"];
+    let mut members = vec!["detail", "error", "message", "status", "title", "type"];
     members.extend(extra_members);
     members.sort_unstable();
     assert_eq!(
