@@ -26,7 +26,7 @@ use strum::VariantArray;
 
 pub(super) use self::rows::Rows;
 use self::{
-    columns::{Field, UnknownColumn},
+    columns::Field,
     csv_rows::read_csv,
     json_rows::read_json,
     rows::{RowsBuilder, as_text},
@@ -89,8 +89,8 @@ struct RawRow {
 struct Fields {
     /// The text of each [`Field`] that the row has.
     texts: [Option<String>; Field::VARIANTS.len()],
-    /// The unknown columns in which the row has a value.
-    unknown: Vec<UnknownColumn>,
+    /// The names of the unknown columns in which the row has a value.
+    unknown: Vec<String>,
     /// Whether the row has a value in the column `header:Content-Type`.
     has_content_type_header: bool,
 }
@@ -217,8 +217,7 @@ impl ParsedFile {
             self.first_line_with_ignored_type.get_or_insert(row.line);
         }
 
-        let ignored = fields.unknown.into_iter().map(|column| column.name);
-        self.ignored_columns.extend(ignored);
+        self.ignored_columns.extend(fields.unknown);
         self.rows.push(&row);
         Ok(())
     }
@@ -296,9 +295,6 @@ impl Fields {
             "not-executed" | "not_executed" | "not executed" => false,
             _ => return Err("`verdict` must be `executed`, `not-executed` or blank".to_owned()),
         };
-        if executed {
-            self.check_no_response_is_ignored()?;
-        }
 
         let attempt = self
             .trimmed(Field::Attempt)
@@ -333,22 +329,6 @@ impl Fields {
         }
 
         Ok(Some(Verdict { attempt, request }))
-    }
-
-    /// Fails if a part of the response is blank, and seems to be in an unknown column instead. A
-    /// warning would come too late, because a resolved record takes no second verdict.
-    fn check_no_response_is_ignored(&self) -> Result<(), String> {
-        for UnknownColumn { name, resembles } in &self.unknown {
-            if let Some(field) = *resembles
-                && self.trimmed(field).is_none()
-            {
-                return Err(format!(
-                    "`{field}` is blank, but the unknown column {name:?} is not; move its values \
-                     to a column `{field}` to replay them, or remove it"
-                ));
-            }
-        }
-        Ok(())
     }
 }
 

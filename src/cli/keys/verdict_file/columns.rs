@@ -39,22 +39,6 @@ impl Field {
         fields.find(|field| field.normalized_name() == name)
     }
 
-    /// Returns the part of a response that a column called `name` probably holds.
-    fn resembling(name: &str) -> Option<Self> {
-        const WORDS: [(Field, &[&str]); 3] = [
-            (Field::ContentType, &["contenttype", "mediatype", "mime"]),
-            (Field::Status, &["status", "httpcode", "responsecode"]),
-            (Field::Body, &["body", "payload", "response"]),
-        ];
-
-        let name = normalize(name);
-        let is_similar =
-            |word: &&str| name.contains(word) || strsim::osa_distance(&name, word) <= 1;
-        WORDS
-            .into_iter()
-            .find_map(|(field, words)| words.iter().any(is_similar).then_some(field))
-    }
-
     fn normalized_name(self) -> &'static str {
         match self {
             Self::Id => "id",
@@ -76,15 +60,8 @@ pub(super) enum Column {
     /// `header:Content-Type`. It is a reference in an export, but an operator who adds it means the
     /// type of the response.
     ContentTypeHeader,
-    Unknown(UnknownColumn),
-}
-
-/// A column that the operator has added, or has given a wrong name.
-#[derive(Clone)]
-pub(super) struct UnknownColumn {
-    pub(super) name: String,
-    /// The part of a response that it may have been meant for.
-    pub(super) resembles: Option<Field>,
+    /// A column that the operator has added, or has given a wrong name.
+    Unknown(String),
 }
 
 impl Column {
@@ -103,10 +80,7 @@ impl Column {
             return Self::Exported;
         }
 
-        Self::Unknown(UnknownColumn {
-            name: name.to_owned(),
-            resembles: Field::resembling(name),
-        })
+        Self::Unknown(name.to_owned())
     }
 }
 

@@ -310,7 +310,7 @@ fn read_cells(columns: &[Column], record: &csv::ByteRecord) -> Result<Fields, St
                 fields.set(*field, text.to_owned());
             }
             Column::ContentTypeHeader => fields.has_content_type_header |= !is_blank(cell),
-            Column::Unknown(column) if !is_blank(cell) => fields.unknown.push(column.clone()),
+            Column::Unknown(name) if !is_blank(cell) => fields.unknown.push(name.clone()),
             Column::Unknown(_) | Column::Exported => {}
         }
     }

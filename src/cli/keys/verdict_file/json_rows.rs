@@ -148,9 +148,9 @@ impl<'de> Visitor<'de> for Record<'_> {
                 Column::ContentTypeHeader => {
                     fields.has_content_type_header |= !is_blank(&members.next_value()?);
                 }
-                Column::Unknown(column) => {
+                Column::Unknown(name) => {
                     if !is_blank(&members.next_value()?) {
-                        fields.unknown.push(column);
+                        fields.unknown.push(name);
                     }
                 }
             }

@@ -139,7 +139,11 @@ fn members_are_named_like_columns() {
 
     let mut misnamed = record.clone();
     misnamed["response"] = json!({ "body": "paid" });
-    expect_failure(&apply_verdicts(&proxy, &[misnamed], &[]), 2, "\"response\"");
+    let preview = apply_verdicts(&proxy, &[misnamed], &["--dry-run"]);
+    assert!(
+        preview.stderr.contains("\"response\" is unknown"),
+        "{preview:?}"
+    );
 
     record["BODY"] = json!("paid");
     expect_summary(&apply_verdicts(&proxy, &[record], &[]), 0, "1 resolved");
@@ -150,16 +154,6 @@ fn members_are_named_like_columns() {
 fn values_of_an_unknown_column_are_never_dropped_in_silence() {
     let upstream = Upstream::start(execute_and_disconnect());
     let proxy = proxy_with_unknown_outcome(&upstream);
-
-    for (columns, field) in [
-        ("status,body,MIME type", "`content_type` is blank"),
-        ("status,body,Contnet-Type", "`content_type` is blank"),
-        ("status,Response body,content_type", "`body` is blank"),
-        ("HTTP status,body,content_type", "`status` is blank"),
-    ] {
-        let output = apply_executed(&proxy, columns, "201,paid,text/x-receipt");
-        expect_failure(&output, 2, field);
-    }
 
     let output = apply_executed(
         &proxy,
@@ -173,6 +167,25 @@ fn values_of_an_unknown_column_are_never_dropped_in_silence() {
          warning: the column \"Payment status\" is unknown, so its values are ignored\n"
     );
     expect_replay_with_type(&proxy, &upstream);
+}
+
+#[test]
+fn unknown_column_is_accepted_whatever_its_name_resembles() {
+    let upstream = Upstream::start(execute_and_disconnect());
+    let proxy = proxy_with_unknown_outcome(&upstream);
+
+    let output = apply_executed(&proxy, "status,body,Payment status,Response", ",,200,sent");
+
+    expect_summary(&output, 0, "1 resolved");
+    assert_eq!(
+        output.stderr,
+        "warning: the column \"Payment status\" is unknown, so its values are ignored\n\
+         warning: the column \"Response\" is unknown, so its values are ignored\n"
+    );
+    proxy
+        .send(&booked())
+        .assert_problem(409, "response-not-stored", "executed");
+    assert_eq!(upstream.executions_total(), 1);
 }
 
 #[test]
