@@ -50,7 +50,7 @@ use tokio::{
 };
 
 use self::{
-    api_types::{ReloadQuery, Reloaded},
+    api_types::{Draining, ReloadQuery, Reloaded},
     auth::Auth,
     error::ApiError,
     extract::Json,
@@ -330,14 +330,20 @@ async fn drain(
     State(admin): State<Arc<Admin>>,
     Extension(operator): Extension<Operator>,
 ) -> impl IntoResponse {
-    audit::requested(operator, "drain", "drain requested");
+    // The wait comes first, because an idle instance exits as soon as it drains.
+    let line = audit::requested(operator, "drain", "drain requested");
+    let warnings = line.warnings().await;
 
     // The phase changes before the response is sent, so that `/readyz` already fails when the
     // client receives the 202.
     admin.shutdown.advance(Phase::NotReady);
     admin.drain.notify_one();
 
-    (StatusCode::ACCEPTED, Json(json!({ "draining": true })))
+    let response = Draining {
+        draining: true,
+        warnings,
+    };
+    (StatusCode::ACCEPTED, Json(response))
 }
 
 async fn reload(
@@ -346,7 +352,7 @@ async fn reload(
     query: Result<Query<ReloadQuery>, QueryRejection>,
 ) -> Result<Json<Reloaded>, ApiError> {
     let Query(query) = query?;
-    audit::requested(operator, "reload", "reload requested");
+    let line = audit::requested(operator, "reload", "reload requested");
 
     // `request` is dropped unanswered if the reload is skipped or interrupted, or if the send fails
     // because this instance never reloads. `reply` then yields an error.
@@ -360,14 +366,18 @@ async fn reload(
     let Ok(result) = reply.await else {
         let detail = "not reloaded: the instance is shutting down, was interrupted by a signal, \
                       or is a demo";
-        return Err(ApiError::conflict(detail));
+        return Err(line.annotate(ApiError::conflict(detail)).await);
     };
 
     match result {
-        Ok(reloaded) => Ok(Json(reloaded)),
+        Ok(mut reloaded) => {
+            reloaded.warnings.extend(line.warnings().await);
+            Ok(Json(reloaded))
+        }
         Err(reason) => {
             let detail = format!("not reloaded: {reason}");
-            Err(ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, detail))
+            let error = ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, detail);
+            Err(line.annotate(error).await)
         }
     }
 }

@@ -35,6 +35,25 @@ pub(crate) struct Reloaded {
     pub(crate) warnings: Vec<String>,
 }
 
+/// The response to `POST /drain`.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct Draining {
+    pub(crate) draining: bool,
+    /// Present if the audit log may lack this action.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) warnings: Vec<String>,
+}
+
+/// The response to `POST /records/reindex`.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub(crate) struct Reindexed {
+    /// False if this store's index needs no rebuilding.
+    pub(crate) rebuilding: bool,
+    /// Present if the audit log may lack this action.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) warnings: Vec<String>,
+}
+
 /// The query string of `GET /records`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -213,6 +232,9 @@ pub(crate) struct ShownResponse {
     /// Why the body is shown as it is stored, with its content coding.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) problem: Option<String>,
+    /// Present if the audit log may lack this action.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) warnings: Vec<String>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -276,6 +298,9 @@ pub(crate) struct StateChange {
     pub(crate) before: String,
     #[schemars(extend("enum" = ["completed", "free"]))]
     pub(crate) after: String,
+    /// Present if the audit log may lack this action.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) warnings: Vec<String>,
 }
 
 /// The body of `POST /records/purge`. A record must match every filter that is set.
@@ -315,4 +340,7 @@ pub(crate) struct PurgePage {
     /// For a dry run, those records.
     pub(crate) records: Vec<RecordInfo>,
     pub(crate) cursor: Option<String>,
+    /// Present if the audit log may lack this action.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) warnings: Vec<String>,
 }

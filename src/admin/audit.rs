@@ -2,6 +2,10 @@
 //!
 //! The logger escapes and truncates field values. Idempotency keys, caller credentials and stored
 //! responses are never logged.
+//!
+//! An action is answered only after its line is written, so that a kill cannot lose the line of an
+//! action that was reported as done. A broken log must not keep an operator from acting, so the
+//! action then succeeds with a warning.
 
 use std::{
     net::SocketAddr,
@@ -13,11 +17,39 @@ use oncegate_core::idempotency::RecordId;
 
 use super::{
     api_types::PurgeRequest,
+    error::ApiError,
     operator::{Operator, Role},
 };
-use crate::telemetry::{LogLimiter, log::AUDIT_TARGET};
+use crate::telemetry::{
+    LogLimiter,
+    log::{AUDIT_TARGET, PendingLine},
+};
 
 const MAX_LOGGED_PATH_BYTES: usize = 200;
+
+const LINE_MAY_BE_LOST: &str = "The audit log may lack this action, because oncegate's log is \
+                                stalled or cannot be written.";
+
+/// The line of an action that has yet to be answered.
+#[must_use]
+pub(super) struct AuditLine(PendingLine);
+
+impl AuditLine {
+    fn new(log: impl FnOnce()) -> Self {
+        Self(PendingLine::new(log))
+    }
+
+    /// Waits for the line, and returns the `warnings` of the response.
+    pub(super) async fn warnings(self) -> Vec<String> {
+        let may_be_lost = self.0.may_be_lost().await;
+        Vec::from_iter(may_be_lost.then(|| LINE_MAY_BE_LOST.to_owned()))
+    }
+
+    /// Waits for the line, and adds any warning to the `error` that the action has failed with.
+    pub(super) async fn annotate(self, error: impl Into<ApiError>) -> ApiError {
+        error.into().with_warnings(&self.warnings().await)
+    }
+}
 
 /// An operator's attempt to change a record.
 pub(super) struct AuditEntry<'a> {
@@ -34,51 +66,57 @@ pub(super) struct AuditEntry<'a> {
 
 impl AuditEntry<'_> {
     /// Logs a successful change. `after` describes the record's new state.
-    pub(super) fn changed(&self, after: &str) {
-        tracing::info!(
-            target: AUDIT_TARGET,
-            audit = true,
-            peer = %self.operator.peer,
-            role = self.operator.role.as_ref(),
-            action = self.action,
-            record_id = %self.record_id,
-            route = self.route,
-            before = self.before,
-            after,
-            force = self.force,
-            reason = self.reason,
-            "record changed by operator"
-        );
+    pub(super) fn changed(&self, after: &str) -> AuditLine {
+        AuditLine::new(|| {
+            tracing::info!(
+                target: AUDIT_TARGET,
+                audit = true,
+                peer = %self.operator.peer,
+                role = self.operator.role.as_ref(),
+                action = self.action,
+                record_id = %self.record_id,
+                route = self.route,
+                before = self.before,
+                after,
+                force = self.force,
+                reason = self.reason,
+                "record changed by operator"
+            );
+        })
     }
 
     /// Logs a change that was rejected, or that the store did not confirm.
-    pub(super) fn failed(&self, error: &str) {
-        tracing::info!(
-            target: AUDIT_TARGET,
-            audit = true,
-            peer = %self.operator.peer,
-            role = self.operator.role.as_ref(),
-            action = self.action,
-            record_id = %self.record_id,
-            route = self.route,
-            before = self.before,
-            force = self.force,
-            reason = self.reason,
-            error,
-            "operator action failed"
-        );
+    pub(super) fn failed(&self, error: &str) -> AuditLine {
+        AuditLine::new(|| {
+            tracing::info!(
+                target: AUDIT_TARGET,
+                audit = true,
+                peer = %self.operator.peer,
+                role = self.operator.role.as_ref(),
+                action = self.action,
+                record_id = %self.record_id,
+                route = self.route,
+                before = self.before,
+                force = self.force,
+                reason = self.reason,
+                error,
+                "operator action failed"
+            );
+        })
     }
 }
 
-pub(super) fn requested(operator: Operator, action: &str, message: &str) {
-    tracing::info!(
-        target: AUDIT_TARGET,
-        audit = true,
-        peer = %operator.peer,
-        role = operator.role.as_ref(),
-        action,
-        "{message}"
-    );
+pub(super) fn requested(operator: Operator, action: &str, message: &str) -> AuditLine {
+    AuditLine::new(|| {
+        tracing::info!(
+            target: AUDIT_TARGET,
+            audit = true,
+            peer = %operator.peer,
+            role = operator.role.as_ref(),
+            action,
+            "{message}"
+        );
+    })
 }
 
 /// Logs a request for a stored response, which was shown unless there is an `error`.
@@ -87,23 +125,25 @@ pub(super) fn response_read(
     record_id: RecordId,
     route: Option<&str>,
     error: Option<&str>,
-) {
+) -> AuditLine {
     let message = match error {
         None => "response read by operator",
         Some(_) => "operator action failed",
     };
 
-    tracing::info!(
-        target: AUDIT_TARGET,
-        audit = true,
-        peer = %operator.peer,
-        role = operator.role.as_ref(),
-        action = "read",
-        %record_id,
-        route,
-        error,
-        "{message}"
-    );
+    AuditLine::new(|| {
+        tracing::info!(
+            target: AUDIT_TARGET,
+            audit = true,
+            peer = %operator.peer,
+            role = operator.role.as_ref(),
+            action = "read",
+            %record_id,
+            route,
+            error,
+            "{message}"
+        );
+    })
 }
 
 /// Logs one purge request, which deleted `purged` records before it ended or failed with `error`.
@@ -112,24 +152,26 @@ pub(super) fn purge_ended(
     request: &PurgeRequest,
     purged: usize,
     error: Option<&str>,
-) {
+) -> AuditLine {
     let statuses = (!request.status.is_empty()).then(|| request.status.join(","));
 
-    tracing::info!(
-        target: AUDIT_TARGET,
-        audit = true,
-        peer = %operator.peer,
-        role = operator.role.as_ref(),
-        action = "purge",
-        route = request.route,
-        statuses,
-        older_than = request.older_than.map(|age| age.to_string()),
-        newer_than = request.newer_than.map(|age| age.to_string()),
-        purged,
-        reason = request.reason,
-        error,
-        "records purged by operator"
-    );
+    AuditLine::new(|| {
+        tracing::info!(
+            target: AUDIT_TARGET,
+            audit = true,
+            peer = %operator.peer,
+            role = operator.role.as_ref(),
+            action = "purge",
+            route = request.route,
+            statuses,
+            older_than = request.older_than.map(|age| age.to_string()),
+            newer_than = request.newer_than.map(|age| age.to_string()),
+            purged,
+            reason = request.reason,
+            error,
+            "records purged by operator"
+        );
+    })
 }
 
 #[derive(Debug, Default)]

@@ -37,6 +37,14 @@ impl ApiError {
     pub(super) fn internal(detail: impl Into<String>) -> Self {
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, detail)
     }
+
+    /// Appends the `warnings` that a successful response would have had.
+    pub(super) fn with_warnings(mut self, warnings: &[String]) -> Self {
+        for warning in warnings {
+            self.detail = format!("{}. {warning}", self.detail.trim_suffix('.'));
+        }
+        self
+    }
 }
 
 impl IntoResponse for ApiError {

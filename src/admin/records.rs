@@ -30,7 +30,8 @@ pub(super) use self::conceal::Concealer;
 use super::{
     Admin,
     api_types::{
-        ListQuery, PurgePage, PurgeRequest, RecordPage, ReleaseRequest, ResolveRequest, StateChange,
+        ListQuery, PurgePage, PurgeRequest, RecordPage, Reindexed, ReleaseRequest, ResolveRequest,
+        StateChange,
     },
     audit,
     error::ApiError,
@@ -72,15 +73,18 @@ async fn list(
 async fn reindex(
     State(admin): State<Arc<Admin>>,
     Extension(operator): Extension<Operator>,
-) -> Result<Json<serde_json::Value>, ApiError> {
-    audit::requested(operator, "reindex", "index rebuild requested");
+) -> Result<Json<Reindexed>, ApiError> {
+    let line = audit::requested(operator, "reindex", "index rebuild requested");
 
     // The index lists the claimed and unknown records. `store::checks::unresolved` rebuilds it in
     // the background.
-    let progress = admin.store.invalidate_index().await?;
-
-    let rebuilding = progress == IndexProgress::Rebuilding;
-    Ok(Json(serde_json::json!({ "rebuilding": rebuilding })))
+    match admin.store.invalidate_index().await {
+        Ok(progress) => Ok(Json(Reindexed {
+            rebuilding: progress == IndexProgress::Rebuilding,
+            warnings: line.warnings().await,
+        })),
+        Err(error) => Err(line.annotate(error).await),
+    }
 }
 
 async fn show(

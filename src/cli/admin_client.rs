@@ -1,6 +1,8 @@
 //! The client for the admin API, whose address and token come from the options or from `[admin]`.
 
 use std::{
+    cell::RefCell,
+    collections::HashSet,
     net::IpAddr,
     path::{Path, PathBuf},
     time::Duration,
@@ -34,9 +36,19 @@ const LIMITS: Limits = Limits {
 pub(super) struct AdminClient {
     pub(super) address: String,
     token: String,
+    /// A command can send a million requests, which may all get the same warning.
+    printed_warnings: RefCell<HashSet<String>>,
 }
 
 impl AdminClient {
+    fn new(address: String, token: String) -> Self {
+        Self {
+            address,
+            token,
+            printed_warnings: RefCell::default(),
+        }
+    }
+
     pub(super) fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, CliError> {
         self.request(Method::GET, path, None)
     }
@@ -59,16 +71,32 @@ impl AdminClient {
         self.decode(status, json)
     }
 
-    /// Returns the JSON body of a 200 or 202. Other responses become errors that quote the `detail`
-    /// member of the response.
+    /// Returns the JSON body of a 200 or 202, and prints its `warnings`. Other responses become
+    /// errors that quote the `detail` member of the response.
     pub(super) fn decode<T: DeserializeOwned>(
         &self,
         status: StatusCode,
         json: Option<Value>,
     ) -> Result<T, CliError> {
         match (status, json) {
-            (StatusCode::OK | StatusCode::ACCEPTED, Some(json)) => from_json(json),
+            (StatusCode::OK | StatusCode::ACCEPTED, Some(json)) => {
+                self.print_warnings(&json);
+                from_json(json)
+            }
             (status, json) => Err(status_error(&self.address, status, json.as_ref())),
+        }
+    }
+
+    fn print_warnings(&self, response: &Value) {
+        let warnings = response["warnings"].as_array().into_iter().flatten();
+        for warning in warnings.filter_map(Value::as_str) {
+            let is_new = self
+                .printed_warnings
+                .borrow_mut()
+                .insert(warning.to_owned());
+            if is_new {
+                output::print_stderr(&format!("warning: {warning}\n"));
+            }
         }
     }
 
@@ -271,10 +299,7 @@ impl AdminArgs {
 
         let keys_to_load: &[&str] = match (&self.admin, given_token) {
             (Some(address), Some(token)) => {
-                return Ok(AdminClient {
-                    address: connect_address(address),
-                    token: token.clone(),
-                });
+                return Ok(AdminClient::new(connect_address(address), token.clone()));
             }
             (Some(_), None) => &["token", "token_file"],
             (None, Some(_)) => &["listen"],
@@ -290,7 +315,7 @@ impl AdminArgs {
             Some(token) => token.clone(),
             None => configured_token(settings)?,
         };
-        Ok(AdminClient { address, token })
+        Ok(AdminClient::new(address, token))
     }
 }
 

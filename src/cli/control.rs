@@ -46,9 +46,6 @@ pub(super) fn reload(args: &ReloadArgs) -> Result<Exit, CliError> {
         result => result?,
     };
 
-    for warning in &reloaded.warnings {
-        output::print_stderr(&format!("warning: {warning}\n"));
-    }
     Ok(output::print(&describe_reload(&reloaded)))
 }
 

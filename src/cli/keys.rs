@@ -20,6 +20,7 @@ use super::{
     error::CliError,
     output::{self, Format},
 };
+use crate::admin::api_types::Reindexed;
 
 /// Inspect records, and resolve unknown outcomes and stored errors
 ///
@@ -61,9 +62,9 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
 
 fn reindex(connection: &AdminArgs) -> Result<Exit, CliError> {
     let client = connection.client()?;
-    let reply: serde_json::Value = client.post("/records/reindex", None)?;
+    let reply: Reindexed = client.post("/records/reindex", None)?;
 
-    let text = if reply["rebuilding"] == true {
+    let text = if reply.rebuilding {
         "the index is being rebuilt in the background; listings scan the store until it is \
          complete\n"
     } else {

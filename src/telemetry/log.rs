@@ -1,7 +1,7 @@
 //! Logging to standard error as text or JSON, with a reloadable level and format.
 //!
 //! A dedicated thread does the writing, so that a stalled log collector cannot block lease
-//! renewals. When the queue is full, lines are dropped and the number dropped is logged.
+//! renewals. Lines are lost if the queue is full or a write fails, and their number is logged.
 //!
 //! Third-party crates log only at `warn` and above, because their verbose logs can include
 //! credentials from headers.
@@ -14,7 +14,7 @@ use std::{
     error::Error,
     io::{self, IsTerminal, Write as _},
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
 };
@@ -34,8 +34,11 @@ use tracing_subscriber::{
 pub use self::queue::FlushGuard;
 use self::{
     line::{TextOrJson, write_text_field},
-    queue::start_writer,
+    queue::{Queue, Receipt, start_writer},
 };
+
+/// The queue of the global logger.
+static QUEUE: OnceLock<Queue> = OnceLock::new();
 
 /// The `[log]` section of the configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,12 +75,37 @@ pub struct Log {
 pub fn install(settings: Settings) -> Result<(Log, FlushGuard), TryInitError> {
     let (queue, flush_guard) = start_writer(io::stderr());
     let use_color = has_color(&io::stderr());
-    let (subscriber, log) = subscriber(settings, use_color, queue);
+    let (subscriber, log) = subscriber(settings, use_color, queue.clone());
 
     subscriber.try_init()?;
+    QUEUE.get_or_init(|| queue);
     log_panics();
 
     Ok((log, flush_guard))
+}
+
+/// A line that was logged, but may not have been written yet.
+#[must_use]
+pub(crate) struct PendingLine(Option<Receipt>);
+
+impl PendingLine {
+    /// Calls `log`, which must log one line at a level that is enabled.
+    pub(crate) fn new(log: impl FnOnce()) -> Self {
+        let Some(queue) = QUEUE.get() else {
+            log();
+            return Self(None);
+        };
+        Self(Some(queue.track(log)))
+    }
+
+    /// Waits up to a second for the line, but not while the log stays stalled. A process without
+    /// the global logger, such as the demo, has no log that could lack it.
+    pub(crate) async fn may_be_lost(self) -> bool {
+        match self.0 {
+            Some(receipt) => !receipt.is_written().await,
+            None => false,
+        }
+    }
 }
 
 fn subscriber<W>(settings: Settings, color: bool, writer: W) -> (impl Subscriber + Send + Sync, Log)

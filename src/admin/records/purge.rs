@@ -52,10 +52,11 @@ pub(super) async fn page(
     if !request.dry_run {
         let purged = progress.purged.values().sum();
         let error = result.as_ref().err().map(|error| error.detail.as_str());
-        audit::purge_ended(operator, request, purged, error);
+        let line = audit::purge_ended(operator, request, purged, error);
+        progress.warnings = line.warnings().await;
     }
 
-    let next = result?;
+    let next = result.map_err(|error| error.with_warnings(&progress.warnings))?;
     progress.cursor = next.map(|cursor| cursor.to_string());
     Ok(progress)
 }

@@ -6,7 +6,7 @@
 //! 2. Check that its state allows the action, and that it is what the operator has seen.
 //! 3. Write with compare-and-swap. If the record has changed since step 1, the operator gets 409
 //!    and the newer record is preserved.
-//! 4. Log the change or the failure in the audit log.
+//! 4. Log the change or the failure in the audit log, and wait for that line.
 
 use std::time::Duration;
 
@@ -80,10 +80,7 @@ impl Change {
         let current = match read {
             Ok(ref stored) => to_lookup(stored.as_ref()),
             Err(StoreError::Corrupt(_)) => Lookup::Unreadable,
-            Err(error) => {
-                audit.failed("store error");
-                return Err(error.into());
-            }
+            Err(error) => return Err(audit.failed("store error").annotate(error).await),
         };
         audit.before = state_label(current);
         if let Lookup::Record(stored) = current {
@@ -99,12 +96,12 @@ impl Change {
         let new_state = match result {
             Ok(new_state) => new_state,
             Err(failure) => {
-                audit.failed(failure.audit_text());
-                return Err(failure.into());
+                let line = audit.failed(failure.audit_text());
+                return Err(line.annotate(failure).await);
             }
         };
 
-        audit.changed(&new_state.audit_text());
+        let line = audit.changed(&new_state.audit_text());
         if let Lookup::Record(stored) = current
             && stored.is_outcome_unknown()
         {
@@ -115,6 +112,7 @@ impl Change {
             id: record_id.to_string(),
             before: audit.before.to_owned(),
             after: new_state.label().to_owned(),
+            warnings: line.warnings().await,
         })
     }
 

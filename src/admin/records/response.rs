@@ -42,9 +42,15 @@ pub(super) async fn show(
 
     let route = route.as_ref().map(|route| &*route.0);
     let error = result.as_ref().err().map(|error| error.detail.as_str());
-    audit::response_read(operator, id, route, error);
+    let line = audit::response_read(operator, id, route, error);
 
-    result.map(Json)
+    match result {
+        Ok(mut shown) => {
+            shown.warnings = line.warnings().await;
+            Ok(Json(shown))
+        }
+        Err(error) => Err(line.annotate(error).await),
+    }
 }
 
 async fn read_record(admin: &Admin, id: &RecordId) -> Result<Record, ApiError> {
@@ -85,6 +91,7 @@ async fn response_of(record: &Record) -> Result<ShownResponse, ApiError> {
         body: ShownBody::Text(None),
         truncated: false,
         problem: None,
+        warnings: Vec::new(),
     };
 
     let encoded = match &stored.body {

@@ -210,7 +210,9 @@ fn post_action(
     body: Value,
 ) -> Result<Exit, CliError> {
     let path = format!("/records/{record_id}/{action}");
-    let StateChange { id, before, after } = client.post(&path, Some(&body))?;
+    let StateChange {
+        id, before, after, ..
+    } = client.post(&path, Some(&body))?;
 
     Ok(output::print(&format!("{id}  {before} -> {after}\n")))
 }
