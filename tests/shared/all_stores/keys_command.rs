@@ -181,7 +181,7 @@ fn list_statuses(backend: &Backend) {
         for (format, expected) in [
             ("text", format!("  {status}  ")),
             ("json", format!("\"upstream_status\": {status}")),
-            ("csv", format!(",{status},,,,,,\n")),
+            ("csv", format!(",{status},,\n")),
         ] {
             let args = ["list", "--search", &key, "--format", format];
             let output = expect_success(keys(&proxy, &args));

@@ -16,12 +16,24 @@ const MAX_KEPT_RECORDS: usize = 1000;
 /// parser rejects the file.
 pub(super) const INCOMPLETE: &str = ",\"error: the listing is incomplete\n";
 
-/// The CSV columns before the references. Each is a member of [`RecordInfo`], or is left empty for
-/// the operator.
-const FIRST_COLUMNS: [&str; 3] = ["id", "attempt", "verdict"];
-
-const LAST_COLUMNS: [&str; 14] = [
+/// The columns before the references, which are all that `keys resolve --from` reads. Each is a
+/// member of [`RecordInfo`], or is left empty for the operator.
+///
+/// They precede every cell that a client chooses. A spreadsheet drops the quotes of such a cell when
+/// it saves, and may split the cell when it opens the file again. The parts then move only into the
+/// columns to its right.
+const FIRST_COLUMNS: [&str; 8] = [
+    "id",
+    "attempt",
     "state",
+    "status",
+    "body",
+    "content_type",
+    "reason",
+    "verdict",
+];
+
+const LAST_COLUMNS: [&str; 9] = [
     "route",
     "method",
     "path",
@@ -31,10 +43,6 @@ const LAST_COLUMNS: [&str; 14] = [
     "upstream_status",
     "request_id",
     "trace_id",
-    "status",
-    "body",
-    "content_type",
-    "reason",
 ];
 
 impl Listing<'_> {
@@ -52,7 +60,7 @@ impl Listing<'_> {
             Ok(())
         })?;
 
-        let mut table = Table::new(columns)?;
+        let mut table = Table::new(columns);
         if kept.len() == totals.records {
             table.print(printer, &kept)?;
         } else {
@@ -110,9 +118,9 @@ struct Table {
 }
 
 impl Table {
-    fn new(columns: Columns) -> Result<Self, CliError> {
-        let withheld = format_row(columns.header())?;
-        Ok(Self { columns, withheld })
+    fn new(columns: Columns) -> Self {
+        let withheld = format_row(&columns.header());
+        Self { columns, withheld }
     }
 
     fn print(&mut self, printer: &mut Printer, records: &[RecordInfo]) -> Result<(), Interruption> {
@@ -148,18 +156,23 @@ impl Table {
             cells.push(object["references"][source].as_str().unwrap_or_default());
         }
         cells.extend(self.columns.after_references().map(member));
-        format_row(cells)
+        Ok(format_row(&cells))
     }
 }
 
-fn format_row(cells: Vec<&str>) -> Result<String, CliError> {
-    let mut writer = csv::Writer::from_writer(Vec::new());
-    writer
-        .write_record(cells.into_iter().map(escape_formula))
-        .map_err(CliError::failed)?;
+fn format_row(cells: &[&str]) -> String {
+    let cells: Vec<_> = cells.iter().map(|text| format_cell(text)).collect();
+    cells.join(",") + "\n"
+}
 
-    writer.flush().map_err(CliError::failed)?;
-    Ok(String::from_utf8_lossy(writer.get_ref()).into_owned())
+/// Quotes a cell that has any character at which a spreadsheet may split, beside the comma. The csv
+/// crate would quote either all cells or only for its own delimiter.
+fn format_cell(text: &str) -> String {
+    let cell = escape_formula(text);
+    if cell.contains([',', ';', '|', '"']) || cell.contains(char::is_whitespace) {
+        return format!("\"{}\"", cell.replace('"', "\"\""));
+    }
+    cell
 }
 
 /// Puts an apostrophe before text that a spreadsheet would run as a formula.

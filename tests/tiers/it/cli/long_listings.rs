@@ -211,10 +211,11 @@ fn long_export_of_a_real_store_has_every_record_and_column() {
     proxy.send(&rare).assert_executed(201);
 
     let table = expect_success(keys(&proxy, &["list", "--format", "csv"]));
-    assert!(table.starts_with("id,attempt,verdict,key,query:order,state,"));
+    let header = "id,attempt,state,status,body,content_type,reason,verdict,key,query:order,route,";
+    assert!(table.starts_with(header));
     let rows = parse_csv(&table).unwrap();
     assert_eq!(rows.len(), FIRST_PAGE + 1);
-    assert_eq!(rows.iter().filter(|row| &row[4] == "R-1").count(), 1);
+    assert_eq!(rows.iter().filter(|row| &row[9] == "R-1").count(), 1);
 
     let text = expect_success(keys(&proxy, &["list", "--format", "json"]));
     let document: Value = serde_json::from_str(&text).unwrap();

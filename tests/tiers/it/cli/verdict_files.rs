@@ -1,6 +1,6 @@
 //! A verdict file that a person or a spreadsheet has decorated gives the result of a clean one.
 
-use std::fs;
+use std::{collections::BTreeSet, fs};
 
 use serde_json::json;
 
@@ -285,11 +285,14 @@ fn header_column_is_not_taken_for_the_type_of_a_response() {
 
     let export = expect_success(keys(&proxy, &["list", "--format", "csv"]));
     let export = export.replace(",,application/json,", ",executed,application/json,");
-    let without_response = export.trim_end().strip_suffix(",,,,").unwrap();
     let file = proxy.config.dir().join("export.csv");
     let path = file.to_str().unwrap();
     for (response, is_warned) in [(",,", false), ("201,paid,a/b", false), ("201,paid,", true)] {
-        fs::write(&file, format!("{without_response},{response},checked\n")).unwrap();
+        fs::write(
+            &file,
+            export.replace(",,,,,executed,", &format!(",{response},checked,executed,")),
+        )
+        .unwrap();
 
         let output = keys(&proxy, &["resolve", "--from", path, "--dry-run"]);
 
@@ -301,4 +304,105 @@ fn header_column_is_not_taken_for_the_type_of_a_response() {
         expect_success(output);
     }
     assert_eq!(upstream.executions_total(), 1);
+}
+
+/// Text with which a client tries to reach the columns `status` and `body`.
+const SPLITTING_TEXTS: [&str; 6] = [
+    "r;;200;hello",
+    "r,,200,hello",
+    "r  200 hello",
+    "r||200|hello",
+    "r\";;200;hello",
+    "r;unknown;;;;;;;;;;200;hello",
+];
+
+/// Leaves an unknown outcome for each text, which is its reference and its request ID.
+fn export_splitting_texts(upstream: &Upstream) -> (Proxy, String) {
+    let proxy = Proxy::builder(upstream)
+        .defaults("reference = ['json:/order']")
+        .start();
+    for (index, text) in SPLITTING_TEXTS.into_iter().enumerate() {
+        proxy.send(&splitting_request(index, text));
+    }
+
+    let export = expect_success(keys(&proxy, &["list", "--format", "csv"]));
+    (proxy, export)
+}
+
+fn splitting_request(index: usize, text: &str) -> Req {
+    Req::pay(&format!("key-{index}"))
+        .header("X-Request-Id", text)
+        .body(json!({ "order": text }).to_string())
+}
+
+/// Splits like a spreadsheet, at every delimiter that is not quoted.
+fn open_in_spreadsheet(text: &str) -> Vec<Vec<String>> {
+    let mut is_quoted = false;
+    let mut cells = |line: &str| {
+        let parts = line.split(|character| {
+            is_quoted ^= character == '"';
+            !is_quoted && ",;\t| ".contains(character)
+        });
+        let unquote = |cell: &str| {
+            let content = cell.strip_circumfix('"', '"').unwrap_or(cell);
+            content.replace("\"\"", "\"")
+        };
+        parts.map(unquote).collect()
+    };
+    text.lines().map(&mut cells).collect()
+}
+
+/// Quotes only what RFC 4180 requires, as LibreOffice does.
+fn save_in_spreadsheet(rows: &[Vec<String>]) -> String {
+    let width = rows.iter().map(Vec::len).max().unwrap();
+    let mut writer = csv::Writer::from_writer(Vec::new());
+    for row in rows {
+        let mut padded = row.clone();
+        padded.resize(width, String::new());
+        writer.write_record(padded).unwrap();
+    }
+    String::from_utf8(writer.into_inner().unwrap()).unwrap()
+}
+
+#[test]
+fn no_cell_of_an_export_splits_at_another_delimiter() {
+    let upstream = Upstream::start(execute_and_disconnect());
+    let (_proxy, export) = export_splitting_texts(&upstream);
+
+    let rows = open_in_spreadsheet(&export);
+
+    assert!(
+        rows.iter().all(|row| row.len() == rows[0].len()),
+        "{export}"
+    );
+    let column = |name: &str| {
+        let index = rows[0].iter().position(|cell| cell == name).unwrap();
+        BTreeSet::from_iter(rows[1..].iter().map(|row| row[index].as_str()))
+    };
+    assert_eq!(column("json:/order"), BTreeSet::from(SPLITTING_TEXTS));
+    assert!(column("request_id").contains("r;;200;hello"));
+}
+
+#[test]
+fn text_of_a_client_is_not_stored_after_a_spreadsheet_drops_its_quotes() {
+    let upstream = Upstream::start(execute_and_disconnect());
+    let (proxy, export) = export_splitting_texts(&upstream);
+
+    let saved = save_in_spreadsheet(&open_in_spreadsheet(&export));
+    let mut rows = open_in_spreadsheet(&saved);
+    let verdict = rows[0].iter().position(|cell| cell == "verdict").unwrap();
+    for row in &mut rows[1..] {
+        row[verdict] = "executed".to_owned();
+    }
+    let output = apply_file(&proxy, &save_in_spreadsheet(&rows));
+
+    expect_summary(&output, 0, "6 resolved");
+    for (index, text) in SPLITTING_TEXTS.into_iter().enumerate() {
+        proxy.send(&splitting_request(index, text)).assert_problem(
+            409,
+            "response-not-stored",
+            "executed",
+        );
+    }
+    assert_eq!(upstream.executions_total(), 6);
 }
