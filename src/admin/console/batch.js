@@ -64,8 +64,11 @@ export async function resolveAll({ records, executed }, change, stop) {
     const seen = { attempt: record.attempt, state: record.state };
     const body = { ...change, executed, ...seen };
     try {
-      await request(`records/${record.id}/resolve`, /** @type {object} */ ({ body }));
+      const { warnings = [] } = await request(`records/${record.id}/resolve`, /** @type {object} */ ({ body }));
       resolved.push(record);
+      for (const message of warnings) {
+        if (!failures.some((failure) => failure.message === message)) failures.push({ message });
+      }
     } catch (error) {
       const isWrongForRoute = error.status === 422;
       const isCorrectable = REFUSED_REQUEST.includes(error.status) || (isWrongForRoute && records.length === 1);

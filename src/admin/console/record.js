@@ -156,7 +156,7 @@ function responseButton(record) {
   return button;
 }
 
-function responseView({ status, content_type, body, body_base64, truncated, problem }) {
+function responseView({ status, content_type, body, body_base64, truncated, problem, warnings = [] }) {
   const title = element("h2", {}, `Stored response: ${status} `, untrusted(content_type ?? ""));
   const text = body ?? body_base64;
 
@@ -166,6 +166,7 @@ function responseView({ status, content_type, body, body_base64, truncated, prob
     body_base64 && "The body is not text, and is shown in Base64.",
     truncated && "Only the first 1 MiB is shown.",
     problem,
+    ...warnings,
   ];
   const notes = remarks.filter(Boolean).map((remark) => element("p", { class: "muted" }, remark));
 
