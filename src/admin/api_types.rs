@@ -303,6 +303,16 @@ pub(crate) struct StateChange {
     pub(crate) warnings: Vec<String>,
 }
 
+/// The response to `POST /records/{id}/compare`.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub(crate) struct Comparison {
+    /// Whether the record agrees with the verdict, and with any response in it.
+    pub(crate) already_applied: bool,
+    /// Present if the audit log may lack this action.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) warnings: Vec<String>,
+}
+
 /// The body of `POST /records/purge`. A record must match every filter that is set.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]

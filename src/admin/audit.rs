@@ -13,7 +13,7 @@ use std::{
 };
 
 use http::StatusCode;
-use oncegate_core::idempotency::RecordId;
+use oncegate_core::idempotency::{RecordId, protocol::operator::Resolution};
 
 use super::{
     api_types::PurgeRequest,
@@ -51,10 +51,10 @@ impl AuditLine {
     }
 }
 
-/// An operator's attempt to change a record.
+/// An operator's attempt to change a record, or to compare it with a verdict.
 pub(super) struct AuditEntry<'a> {
     pub(super) operator: Operator,
-    /// `resolve` or `release`.
+    /// `resolve`, `compare` or `release`.
     pub(super) action: &'static str,
     pub(super) record_id: RecordId,
     pub(super) route: Option<&'a str>,
@@ -81,6 +81,26 @@ impl AuditEntry<'_> {
                 force = self.force,
                 reason = self.reason,
                 "record changed by operator"
+            );
+        })
+    }
+
+    /// Logs a verdict that the record agrees with. The line of its change may have been lost, for
+    /// example in a kill.
+    pub(super) fn already_applied(&self, resolution: &Resolution) -> AuditLine {
+        AuditLine::new(|| {
+            tracing::info!(
+                target: AUDIT_TARGET,
+                audit = true,
+                peer = %self.operator.peer,
+                role = self.operator.role.as_ref(),
+                action = self.action,
+                record_id = %self.record_id,
+                route = self.route,
+                before = self.before,
+                executed = *resolution != Resolution::NotExecuted,
+                reason = self.reason,
+                "verdict already applied"
             );
         })
     }

@@ -1,11 +1,12 @@
-//! The routes and handlers of the `/records` endpoints: list, show, response, resolve, release,
-//! purge and reindex.
+//! The routes and handlers of the `/records` endpoints: list, show, response, resolve, compare,
+//! release, purge and reindex.
 //!
 //! Responses never include credentials, the fingerprint, or the fencing token, and only
 //! [`response`] shows a stored body. The caller appears only as a hash, and the key only if it is a
 //! reference. The rules for which changes are allowed are in `idempotency::protocol::operator`.
 
 mod change;
+mod compare;
 mod conceal;
 mod filter;
 mod list;
@@ -55,6 +56,7 @@ pub(super) fn router() -> Router<Arc<Admin>> {
             "/records/{id}/resolve",
             post(resolve_or_release::<ResolveRequest>),
         )
+        .route("/records/{id}/compare", post(compare::compare))
         .route(
             "/records/{id}/release",
             post(resolve_or_release::<ReleaseRequest>),

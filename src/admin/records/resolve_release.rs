@@ -242,7 +242,7 @@ fn check_applied(
     Err(Failure::ChangedConcurrently { current_state })
 }
 
-fn to_lookup(stored: Option<&StoredRecord>) -> Lookup<'_> {
+pub(super) fn to_lookup(stored: Option<&StoredRecord>) -> Lookup<'_> {
     stored.map_or(Lookup::NotFound, Lookup::Record)
 }
 
@@ -253,7 +253,7 @@ fn random_operator_token() -> Result<ClaimToken, ApiError> {
     Ok(ClaimToken::for_resolver(Resolver::Operator, random))
 }
 
-fn state_label(current: Lookup<'_>) -> &'static str {
+pub(super) fn state_label(current: Lookup<'_>) -> &'static str {
     match current {
         Lookup::NotFound => "free",
         Lookup::Unreadable => "unreadable",

@@ -5,6 +5,7 @@
 
 use std::path::Path;
 
+use http::{Method, StatusCode};
 use oncegate_core::idempotency::{
     RecordId,
     protocol::{claim::Attempt, operator},
@@ -16,7 +17,7 @@ use super::{
     verdict_file::{self, Row, Rows, Verdict},
 };
 use crate::{
-    admin::api_types::{RecordDetails, RecordState, ResolveRequest, SeenState, StateChange},
+    admin::api_types::{Comparison, RecordDetails, RecordState, SeenState, StateChange},
     cli::{
         Exit,
         admin_client::{AdminArgs, AdminClient},
@@ -119,7 +120,41 @@ impl Batch {
 
     fn read_and_compare(&self, id: RecordId, verdict: &Verdict) -> Result<RowResult, CliError> {
         let record = self.client.find_record::<RecordDetails>(id)?;
-        Ok(compare(verdict, record.as_ref()))
+        let result = compare(verdict, record.as_ref());
+        if result.category != RowCategory::AlreadyApplied {
+            return Ok(result);
+        }
+
+        let has_response_to_compare = verdict.request.status.is_some()
+            && record.is_some_and(|record| record.resolved_by_operator);
+        if self.dry_run && !has_response_to_compare {
+            return Ok(result);
+        }
+
+        // Only the instance can compare a response. It also logs the verdict, in case the line of
+        // an earlier run was lost.
+        let path = format!("/records/{id}/compare");
+        let body = json!(verdict.request);
+        let (status, json) = self.client.exchange(Method::POST, &path, Some(&body))?;
+
+        if status == StatusCode::FORBIDDEN && self.dry_run {
+            return Ok(RowCategory::Failed.because(NEEDS_ADMIN_TOKEN));
+        }
+        if status == StatusCode::NOT_FOUND && has_response_to_compare {
+            return Ok(RowCategory::Failed.because(NEEDS_NEWER_INSTANCE));
+        }
+        if status == StatusCode::NOT_FOUND {
+            return Ok(result);
+        }
+
+        let comparison: Comparison = self.client.decode(status, json)?;
+        if comparison.already_applied {
+            Ok(result)
+        } else if has_response_to_compare {
+            Ok(RowCategory::Failed.because("the record was resolved with a different response"))
+        } else {
+            Ok(RowCategory::Failed.because("the record has just changed; run the command again"))
+        }
     }
 
     fn resolve(&self, id: RecordId, verdict: &Verdict) -> Result<StateChange, CliError> {
@@ -206,6 +241,10 @@ impl RowCategory {
 
 const UNREADABLE: &str = "the record is unreadable; see `oncegate keys show`";
 const IN_PROGRESS: &str = "the request is still in progress";
+const NEEDS_ADMIN_TOKEN: &str =
+    "the record is resolved, but only the admin token can compare its response";
+const NEEDS_NEWER_INSTANCE: &str =
+    "the record is resolved, but this instance cannot compare its response; upgrade the instance";
 const WEBHOOK_NEEDS_STATUS: &str = "a webhook's sender retries until it gets a success; set \
                                     `status` to 200, and `body` if the sender expects one";
 const KEYLESS_TAKES_NO_RESPONSE: &str = "the route's only key is `request-hash`, so a response \
@@ -295,9 +334,6 @@ fn compare_executed(verdict: &Verdict, record: Option<&RecordDetails>) -> RowRes
         Completed if record.cancelled => {
             Failed.because("the client was told that the operation is cancelled")
         }
-        Completed if is_same_attempt && has_other_response(record, &verdict.request) => {
-            Failed.because("the record was resolved with a different response")
-        }
         Completed if is_same_attempt => AlreadyApplied.because("the record is completed"),
         Claimed | Completed => {
             Failed.because("the operation was attempted again and may have run twice")
@@ -346,19 +382,4 @@ fn holds_attempt(record: &RecordDetails, attempt: Attempt) -> bool {
     // record, `is_same_request` therefore compares only the start times.
     let is_resolved = record.resolved_by_operator || record.resolved_by_probe;
     current == attempt || (is_resolved && current.is_same_request(attempt))
-}
-
-/// Returns whether `request`, the admin API call that applies a verdict, gives a response to
-/// replay, and an operator has already resolved `record` with another one.
-fn has_other_response(record: &RecordDetails, request: &ResolveRequest) -> bool {
-    if request.status.is_none() || !record.resolved_by_operator {
-        return false;
-    }
-    let Some(stored) = &record.response else {
-        return false;
-    };
-
-    // The stored body may not be shown, so only its length is compared.
-    let body_length = request.body.as_deref().unwrap_or_default().len();
-    stored.status != request.status || stored.bytes != Some(body_length)
 }

@@ -1,5 +1,6 @@
 //! The admin API: authentication, record management and metrics.
 
+mod audit_log;
 mod authentication;
 mod console;
 mod metrics;

@@ -214,6 +214,7 @@ fn admin_document_is_valid_and_describes_real_responses() {
     let served = proxy.admin_get("/openapi.json");
     let mut document = served.json();
     let resolve = r#"{"executed": true, "status": 201, "reason": "r"}"#;
+    let compare = r#"{"executed": true, "attempt": "at_1_0000000000000002", "reason": "r"}"#;
     let calls = [
         ("get", "/readyz", "", 200),
         ("get", "/startupz", "", 200),
@@ -226,6 +227,7 @@ fn admin_document_is_valid_and_describes_real_responses() {
         ("post", "/records/{id}/resolve", resolve, 200),
         ("get", "/records/{id}/response", "", 200),
         ("post", "/records/{id}/resolve", resolve, 409),
+        ("post", "/records/{id}/compare", compare, 200),
         ("get", "/records/{id}", "", 200),
         (
             "post",

@@ -4,6 +4,8 @@
 //! Completed and unknown records can be released, but a live claim or an unreadable record requires
 //! `force`.
 
+use http::header::CONTENT_TYPE;
+
 use super::{
     claim::Attempt,
     swap::{Expect, Write},
@@ -11,7 +13,7 @@ use super::{
 use crate::idempotency::{
     policy::Policy,
     record::{
-        ClaimToken, Record, State, StoredRecord,
+        ClaimToken, Record, Resolver, State, StoredRecord,
         response::{NotStored, StoredBody, StoredResponse},
     },
 };
@@ -259,6 +261,51 @@ fn on_unknown_outcome(
     Ok((Expect::OutcomeUnknown(record.token), write))
 }
 
+/// Returns whether the record agrees with the verdict `resolution` on `attempt`, and needs no other.
+///
+/// A response is compared only with what an operator has stored. The API's own takes precedence
+/// over a verdict, and the result must reveal nothing of it.
+pub fn is_applied(resolution: &Resolution, attempt: Attempt, lookup: Lookup<'_>) -> bool {
+    let current = match lookup {
+        Lookup::NotFound => return *resolution == Resolution::NotExecuted,
+        Lookup::Unreadable => return false,
+        Lookup::Record(current) => current,
+    };
+
+    let record = &current.record;
+    let is_stored_error = record.api_status().map(u16::from).is_some_and(is_error);
+    if current.is_outcome_unknown() || is_stored_error {
+        return false;
+    }
+
+    // Resolving a record replaces its token, but keeps its start time.
+    let resolver = record.token.resolver();
+    let held = Attempt::new(record.token, record.started_at);
+    let is_same_attempt = held == attempt || (resolver.is_some() && held.is_same_request(attempt));
+
+    // After "not executed", the client is free to retry or to cancel.
+    let is_superseded = !is_same_attempt || record.state.is_cancelled();
+    match (resolution, &record.state) {
+        (Resolution::NotExecuted, _) => is_superseded,
+        (Resolution::Executed(_), State::Claimed | State::Unknown { .. }) => false,
+        (Resolution::Executed(supplied), State::Completed(stored)) => {
+            let supplied = supplied.as_ref();
+            let compared = supplied.filter(|_| resolver == Some(Resolver::Operator));
+            !is_superseded && compared.is_none_or(|supplied| is_same_response(supplied, stored))
+        }
+    }
+}
+
+/// Compares what an operator can supply. A stored response can have other entries in `headers`.
+fn is_same_response(supplied: &StoredResponse, stored: &StoredResponse) -> bool {
+    let [supplied_type, stored_type] = [supplied, stored].map(|response| {
+        let mut headers = response.headers.iter();
+        headers.find(|(name, _)| name == CONTENT_TYPE)
+    });
+
+    supplied.status == stored.status && supplied_type == stored_type && supplied.body == stored.body
+}
+
 impl Seen {
     fn check_attempt(self, record: &Record) -> Result<(), ActionError> {
         let attempt = match self {
@@ -295,7 +342,6 @@ mod tests {
     use crate::idempotency::{
         Claim, Disposition, RecordSlot, StoreTime, SwapResult, UnknownReason,
         policy::KeySource,
-        record::Resolver,
         samples::{claim, policy},
     };
 
@@ -397,6 +443,60 @@ mod tests {
                 let remaining = slot.get(now).map(|current| current.record);
                 assert_eq!(remaining.as_ref(), write.record(), "{case}");
             }
+        }
+    }
+
+    #[test]
+    fn verdict_is_applied_only_if_the_record_agrees() {
+        let claimed = unknown_record().record;
+        let attempt = Attempt::new(claimed.token, claimed.started_at);
+        let other_token = ClaimToken::for_resolver(Resolver::Probe, [8; 12]);
+        let other_attempt = Attempt::new(other_token, claimed.started_at);
+
+        let with_state = |state| stored(state, Duration::ZERO);
+        let completed = |status| with_state(State::Completed(response(status, "api")));
+        let resolved = |token, response| StoredRecord {
+            record: claimed.resolved(token, response),
+            idle: Duration::ZERO,
+        };
+        let by_operator = |response| resolved(operator_token(), response);
+        let mut with_type = response(201, "77");
+        with_type
+            .headers
+            .push((CONTENT_TYPE, "a/b".parse().unwrap()));
+
+        let verdicts = [
+            Resolution::NotExecuted,
+            Resolution::Executed(None),
+            Resolution::Executed(Some(response(201, "77"))),
+        ];
+        let applied = |attempt, lookup: Lookup<'_>| {
+            let verdicts = verdicts.each_ref();
+            verdicts.map(|verdict| is_applied(verdict, attempt, lookup))
+        };
+        let (none, not_executed) = ([false; 3], [true, false, false]);
+        let (executed, without_response) = ([false, true, true], [false, true, false]);
+
+        assert_eq!(applied(attempt, Lookup::NotFound), not_executed);
+        assert_eq!(applied(attempt, Lookup::Unreadable), none);
+        for (record, attempt, expected) in [
+            (unknown_record(), attempt, none),
+            (unknown_record(), other_attempt, none),
+            (with_state(State::Claimed), attempt, none),
+            (with_state(State::Claimed), other_attempt, not_executed),
+            (completed(500), attempt, none),
+            (completed(500), other_attempt, none),
+            (completed(201), attempt, executed),
+            (completed(201), other_attempt, not_executed),
+            (resolved(other_token, response(200, "")), attempt, executed),
+            (by_operator(response(201, "77")), attempt, executed),
+            (by_operator(response(201, "78")), attempt, without_response),
+            (by_operator(response(200, "77")), attempt, without_response),
+            (by_operator(with_type), attempt, without_response),
+            (by_operator(NO_RESPONSE), attempt, without_response),
+        ] {
+            let actual = applied(attempt, Lookup::Record(&record));
+            assert_eq!(actual, expected, "{record:?}");
         }
     }
 

@@ -3,10 +3,10 @@
 use serde_json::{Value, json};
 
 use crate::support::{
-    admin::resolve,
+    admin::{expect_problem, post, resolve},
     client::{Req, parallel},
     keys::{apply_verdicts, expect_failure, expect_success, expect_summary, keys, records},
-    proxy::Proxy,
+    proxy::{Proxy, run_cli},
     scripts::execute_and_disconnect,
     upstream::{Script, Upstream},
 };
@@ -149,6 +149,147 @@ fn contradictions_fail_without_stopping_other_rows() {
     proxy
         .send(&Req::pay("k0"))
         .assert_problem(409, "response-not-stored", "executed");
+}
+
+#[test]
+fn corrected_response_is_not_already_applied() {
+    let (upstream, proxy, mut rows) = start(&["executed"]);
+    let body = |id: u32| json!({ "id": id, "padding": "x".repeat(500_000) }).to_string();
+    rows[0]["status"] = json!(201);
+    rows[0]["body"] = json!(body(77));
+    rows[0]["content_type"] = json!("application/json");
+    expect_summary(&apply_verdicts(&proxy, &rows, &[]), 0, "1 resolved");
+
+    for flags in [&[][..], &["--dry-run"]] {
+        for (name, value) in [
+            ("body", json!(body(78))),
+            ("body", json!(body(780))),
+            ("content_type", json!("application/yaml")),
+            ("content_type", json!("")),
+            ("status", json!(200)),
+        ] {
+            let mut corrected = rows.clone();
+            corrected[0][name] = value;
+
+            let output = apply_verdicts(&proxy, &corrected, flags);
+
+            assert_eq!(output.code, 1, "{name}: {output:?}");
+            let failure = "failed: the record was resolved with a different response";
+            assert!(output.stdout.contains(failure), "{name}: {output:?}");
+        }
+
+        let unchanged = expect_success(apply_verdicts(&proxy, &rows, flags));
+        assert!(unchanged.contains(" 1 already applied"), "{unchanged}");
+    }
+
+    let replay = proxy.send(&Req::pay("k0"));
+    assert_eq!(replay.assert_replayed(201).text(), body(77));
+    assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
+fn read_token_cannot_test_a_guess_of_a_body() {
+    let (_upstream, proxy, mut rows) = start(&["executed", "not-executed"]);
+    let with_read_token = proxy.config.clone().set("admin", "read_token = 'reader'");
+    proxy.reload(&with_read_token).unwrap();
+    rows[0]["status"] = json!(201);
+    rows[0]["body"] = json!("1234");
+    expect_summary(&apply_verdicts(&proxy, &rows, &[]), 0, "2 resolved");
+
+    let file = proxy.config.dir().join("verdicts.json");
+    let [right, wrong] = ["1234", "4321"].map(|guess| {
+        rows[0]["body"] = json!(guess);
+        std::fs::write(&file, json!(rows).to_string()).unwrap();
+
+        let (path, address) = (file.to_str().unwrap(), proxy.admin_address());
+        let command = ["keys", "resolve", "--from", path, "--dry-run", "--reason=r"];
+        run_cli(&[&command[..], &["--admin", &address, "--token=reader"]].concat())
+    });
+
+    let summary = "0 to resolve, 1 already applied, 0 skipped, 1 failed";
+    expect_summary(&right, 1, summary);
+    assert!(right.stdout.contains("only the admin token"), "{right:?}");
+    assert_eq!(right.stdout, wrong.stdout);
+}
+
+#[test]
+fn response_is_not_already_applied_if_the_instance_cannot_compare_it() {
+    let (id, attempt) = ("1".repeat(64), "at_1_0000000000000002");
+    let record = json!({
+        "id": id, "attempt": attempt, "state": "completed", "resolved_by_operator": true,
+        "response": { "stored": true, "status": 201, "bytes": 0 },
+    });
+    let older_instance = Upstream::start(Script::on_request(move |exchange| {
+        if exchange.request.target.ends_with("/compare") {
+            exchange.respond(404, &[], b"{}");
+        } else {
+            exchange.respond(200, &[], record.to_string().as_bytes());
+        }
+    }));
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let apply = |status: &str| {
+        let text = format!("id,attempt,verdict,status\n{id},{attempt},executed,{status}\n");
+        std::fs::write(&file, text).unwrap();
+
+        let (path, address) = (file.path().display(), older_instance.address());
+        let command = format!("keys resolve --from {path} --reason r --admin {address} --token t");
+        run_cli(&command.split(' ').collect::<Vec<_>>())
+    };
+
+    expect_summary(&apply(""), 0, "0 resolved, 1 already applied");
+
+    let output = apply("201");
+    expect_summary(&output, 1, "0 resolved, 0 already applied");
+    assert!(output.stdout.contains("upgrade the instance"), "{output:?}");
+}
+
+#[test]
+fn comparison_changes_nothing_and_reveals_no_response_of_the_api() {
+    let (upstream, proxy, _) = start(&["executed"]);
+    upstream.set_script(Script::pay());
+    let paid = proxy.send(&Req::pay("paid")).assert_executed(201).text();
+    let compare = |key: &str, mut verdict: Value| {
+        let record = records(&proxy, &["--search", key]).remove(0);
+        (verdict["attempt"], verdict["reason"]) = (record["attempt"].clone(), json!("r"));
+        let response = post(&proxy, record["id"].as_str().unwrap(), "compare", &verdict);
+        response.json()["already_applied"].as_bool().unwrap()
+    };
+
+    for body in [json!(paid), json!("a wrong guess")] {
+        let verdict = json!({ "executed": true, "status": 201, "body": body });
+        assert!(compare("paid", verdict));
+    }
+    assert!(!compare("paid", json!({ "executed": false })));
+    for executed in [true, false] {
+        assert!(!compare("k0", json!({ "executed": executed })));
+    }
+
+    let verdict = json!({ "executed": false, "reason": "r" });
+    let without_attempt = post(&proxy, &"0".repeat(64), "compare", &verdict);
+    expect_problem(without_attempt, 400, "`attempt`");
+
+    proxy
+        .send(&Req::pay("k0"))
+        .assert_problem(409, "outcome-unknown", "unknown");
+    proxy.send(&Req::pay("paid")).assert_replayed(201);
+    assert_eq!(upstream.executions_total(), 2);
+}
+
+#[test]
+fn verdict_that_is_already_applied_is_audited() {
+    let (_upstream, proxy, rows) = start(&["executed", "not-executed"]);
+    expect_summary(&apply_verdicts(&proxy, &rows, &[]), 0, "2 resolved");
+
+    let again = apply_verdicts(&proxy, &rows, &[]);
+
+    expect_summary(&again, 0, "0 resolved, 2 already applied");
+    for (row, executed) in rows.iter().zip([true, false]) {
+        let line = proxy.wait_log("the audit line", |event| {
+            event["message"] == "verdict already applied" && event["record_id"] == row["id"]
+        });
+        let fields = ["audit", "executed", "reason"].map(|name| &line[name]);
+        assert_eq!(json!(fields), json!([true, executed, "in the ledger"]));
+    }
 }
 
 #[test]
