@@ -44,6 +44,7 @@ const OPEN_RECORD = "Open the record to see whether it still needs a verdict.";
  * @type {(verdict: Verdict, change: Change, stop: AbortSignal) => Promise<Outcome | { refusal: string }>}
  */
 export async function resolveAll({ records, executed }, change, stop) {
+  /** @type {Outcome["failures"]} */
   const failures = [];
   const conflicts = [];
   const resolved = [];

@@ -261,7 +261,7 @@ fn on_unknown_outcome(
     Ok((Expect::OutcomeUnknown(record.token), write))
 }
 
-/// Returns whether the record agrees with the verdict `resolution` on `attempt`, and needs no other.
+/// Returns whether the record agrees with the verdict `resolution` on `attempt`.
 ///
 /// A response is compared only with what an operator has stored. The API's own takes precedence
 /// over a verdict, and the result must reveal nothing of it.

@@ -19,9 +19,9 @@ pub(super) const INCOMPLETE: &str = ",\"error: the listing is incomplete\n";
 /// The columns before the references, which are all that `keys resolve --from` reads. Each is a
 /// member of [`RecordInfo`], or is left empty for the operator.
 ///
-/// They precede every cell that a client chooses. A spreadsheet drops the quotes of such a cell when
-/// it saves, and may split the cell when it opens the file again. The parts then move only into the
-/// columns to its right.
+/// They precede every cell that a client chooses. A spreadsheet drops the quotes of such a cell
+/// when it saves, and may split the cell when it opens the file again. The parts then move only
+/// into the columns to its right.
 const FIRST_COLUMNS: [&str; 8] = [
     "id",
     "attempt",
