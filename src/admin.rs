@@ -402,9 +402,8 @@ async fn overview(
 }
 
 async fn report(State(admin): State<Arc<Admin>>) -> Json<Report> {
-    let reasons = admin.readiness_check.reasons(StoreCheck::Include).await;
     Json((admin.report)(Checks {
-        failed: reasons.into_iter().filter_map(NotReady::check).collect(),
+        failed: admin.readiness_check.failed_checks().await,
         unknown: admin.unknown.get(),
         unknown_records: admin.unknown.current_number(&admin.store).await,
     }))

@@ -74,7 +74,7 @@ impl NotReady {
         }
     }
 
-    pub(super) fn check(self) -> Option<FailedCheck> {
+    fn check(self) -> Option<FailedCheck> {
         Some(match self {
             Self::Draining => return None,
             Self::StoreUnreachable => FailedCheck::Readiness(Fault::StoreUnreachable),
@@ -153,10 +153,29 @@ impl ReadinessCheck {
         if self.shutdown.phase() > Phase::Running {
             reasons.push(NotReady::Draining);
         }
-        if !self.has_protected_routes.load(Relaxed) {
-            return reasons;
+        if self.has_protected_routes.load(Relaxed) {
+            reasons.extend(self.dependency_reasons(store_check).await);
         }
+        reasons
+    }
 
+    /// Returns the faults for the report. Unlike readiness, it includes those that no client notices
+    /// because no route enforces.
+    pub(super) async fn failed_checks(&self) -> Vec<FailedCheck> {
+        let reasons = self.dependency_reasons(StoreCheck::Include).await;
+        let checks = reasons.into_iter().filter_map(NotReady::check);
+
+        if self.has_protected_routes.load(Relaxed) {
+            return checks.collect();
+        }
+        checks
+            .map(|check| FailedCheck::WhileNotEnforcing(Box::new(check)))
+            .collect()
+    }
+
+    /// Checks the store and the JWT keys.
+    async fn dependency_reasons(&self, store_check: StoreCheck) -> Vec<NotReady> {
+        let mut reasons = Vec::new();
         if store_check == StoreCheck::Include {
             reasons.extend(self.ping_store().await.err());
         }
@@ -208,7 +227,7 @@ impl ReadinessCheck {
 
         let is_changed = last_ping.is_none_or(|previous| previous.result != result);
         if is_changed {
-            log_change(reply, *last_ping);
+            log_change(reply, *last_ping, self.has_protected_routes.load(Relaxed));
         }
 
         *last_ping = Some(Ping {
@@ -220,7 +239,13 @@ impl ReadinessCheck {
 }
 
 /// Logs the `reply` to a ping that is the first, or whose result differs from the `previous` one.
-fn log_change(reply: Result<Result<(), StoreError>, Elapsed>, previous: Option<Ping>) {
+fn log_change(
+    reply: Result<Result<(), StoreError>, Elapsed>,
+    previous: Option<Ping>,
+    affects_readiness: bool,
+) {
+    let prefix = if affects_readiness { "not ready: " } else { "" };
+
     match reply {
         Ok(Ok(())) => {
             if let Some(previous) = previous
@@ -235,10 +260,10 @@ fn log_change(reply: Result<Result<(), StoreError>, Elapsed>, previous: Option<P
         Ok(Err(error)) => {
             tracing::warn!(
                 error = with_sources(&error),
-                "not ready: store health check failed"
+                "{prefix}store health check failed"
             );
         }
-        Err(Elapsed { .. }) => tracing::warn!("not ready: store health check timed out"),
+        Err(Elapsed { .. }) => tracing::warn!("{prefix}store health check timed out"),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::document::Severity;
+use super::document::{Party, Severity};
 use crate::{
     fault::Fault,
     proxy::{
@@ -35,6 +35,8 @@ pub(crate) struct Checks {
 pub(crate) enum FailedCheck {
     Readiness(Fault),
     Suspended(SuspendReason),
+    /// A check that would fail `/readyz` if a route enforced. No client notices it.
+    WhileNotEnforcing(Box<Self>),
     StoreUsage {
         ratio: f64,
     },
@@ -67,6 +69,7 @@ impl FailedCheck {
         match self {
             Self::Readiness(fault) => *fault,
             Self::Suspended(reason) => reason.fault(),
+            Self::WhileNotEnforcing(check) => check.fault(),
             Self::StoreUsage { .. } => Fault::StoreFilling,
             Self::Descriptors { .. } => Fault::OutOfDescriptors,
             Self::Loop(_) => Fault::Loop,
@@ -75,6 +78,13 @@ impl FailedCheck {
             }
             Self::SlowCalls { .. } => Fault::ApiSlow,
         }
+    }
+
+    pub(super) fn is_store_outage(&self) -> bool {
+        if let Self::WhileNotEnforcing(check) = self {
+            return check.is_store_outage();
+        }
+        matches!(self, Self::Readiness(fault) if fault.party() == Party::Store)
     }
 
     pub(super) fn severity(&self) -> Severity {
@@ -86,6 +96,7 @@ impl FailedCheck {
             Self::ApiDown { duration, .. } if duration >= LONG_OUTAGE => Severity::Error,
             Self::StoreUsage { .. } | Self::ApiDown { .. } => Severity::Warning,
             Self::ApiConnection | Self::SlowCalls { .. } => Severity::Warning,
+            Self::WhileNotEnforcing(_) => Severity::Warning,
             Self::ApiWasDown { .. } => Severity::Note,
         }
     }
@@ -99,7 +110,10 @@ impl Checks {
         let exhaustion = descriptors::time_since_exhaustion().filter(|age| *age <= MEMORY);
         failed.extend(exhaustion.map(|age| FailedCheck::Descriptors { age }));
 
-        let is_full = failed.iter().any(|check| check.fault() == Fault::StoreFull);
+        // A full store that is only a warning must not hide the error about its usage.
+        let is_full = failed
+            .iter()
+            .any(|check| check.fault() == Fault::StoreFull && check.severity() == Severity::Error);
         let ratio = proxy.store.measured_usage().unwrap_or_default();
         if ratio >= FILLING_RATIO && !is_full {
             failed.push(FailedCheck::StoreUsage { ratio });

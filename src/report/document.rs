@@ -228,7 +228,7 @@ pub(crate) struct AnswerRow {
     pub(crate) route: String,
     pub(crate) class: AnswerClass,
     pub(crate) text: String,
-    /// The time since the latest of them ended, such as `6 min`.
+    /// The time since the latest of them ended, such as `6 min 30 s`.
     pub(crate) age: String,
 }
 

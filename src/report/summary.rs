@@ -87,10 +87,7 @@ impl Instance<'_> {
 
     fn store_fact(&self) -> String {
         // The last measurement of a store that does not answer is out of date.
-        let is_unavailable = self.checks.failed.iter().any(
-            |check| matches!(check, FailedCheck::Readiness(fault) if fault.party() == Party::Store),
-        );
-        if is_unavailable {
+        if self.checks.failed.iter().any(FailedCheck::is_store_outage) {
             return "usage unknown".to_owned();
         }
 
@@ -343,7 +340,7 @@ mod tests {
     fn period_names_the_start_while_the_counts_reach_back_to_it() {
         for (uptime, period) in [
             (27, "27 s since it started"),
-            (870, "14 min since it started"),
+            (870, "14 min 30 s since it started"),
             (871, "last 15 minutes"),
         ] {
             let summary = summarize(&[], &[], 0, ago(uptime), NOW);

@@ -459,6 +459,13 @@ impl FailedCheck {
     fn text(&self) -> Option<String> {
         Some(match self {
             Self::Readiness(_) => return None,
+            Self::WhileNotEnforcing(check) => {
+                let effect = "no route enforces, so requests are still forwarded";
+                match check.text() {
+                    Some(text) => format!("{text}; {effect}"),
+                    None => effect.to_owned(),
+                }
+            }
             Self::Suspended(reason) => reason.logged_cause().phrase.to_owned(),
             Self::StoreUsage { ratio } => format!(
                 "it is {:.0}% full, and new keys will be refused before it reaches its limit",
@@ -555,9 +562,12 @@ impl Group {
     }
 }
 
+/// Keeps the seconds, because a reader may search the records or the log for that period.
 pub(super) fn duration_text(duration: Duration) -> String {
-    match duration.as_secs().max(1) {
-        seconds @ ..60 => format!("{seconds} s"),
-        seconds => format!("{} min", seconds / 60),
+    let total = duration.as_secs().max(1);
+    match (total / 60, total % 60) {
+        (0, seconds) => format!("{seconds} s"),
+        (minutes, 0) => format!("{minutes} min"),
+        (minutes, seconds) => format!("{minutes} min {seconds} s"),
     }
 }
