@@ -102,6 +102,16 @@ const FILES: &[StaticFile] = &[
         content: include_str!("console/unconfirmed.js"),
     },
     StaticFile {
+        path: "/ui/repeats.js",
+        media_type: JAVASCRIPT,
+        content: include_str!("console/repeats.js"),
+    },
+    StaticFile {
+        path: "/ui/routes.js",
+        media_type: JAVASCRIPT,
+        content: include_str!("console/routes.js"),
+    },
+    StaticFile {
         path: "/ui/sharing.js",
         media_type: JAVASCRIPT,
         content: include_str!("console/sharing.js"),

@@ -1,7 +1,7 @@
 // Applies a verdict to its records one by one, and finds out what has become of their rows.
 
 import { findRecord, request } from "./api.js";
-import { byId, countRecords } from "./dom.js";
+import { countRecords } from "./dom.js";
 import { OTHER_BODY } from "./form.js";
 import { isResolvable, references } from "./record.js";
 import { listedRecords } from "./table.js";
@@ -11,6 +11,12 @@ import { listedRecords } from "./table.js";
  * @property {ListedRecord[]} resolved
  * @property {{ message: string, record?: ListedRecord, isUnconfirmed?: boolean }[]} failures
  * @property {{ listed: ListedRecord, current: ListedRecord | null }[]} conflicts
+ */
+
+/**
+ * @typedef {object} Control
+ * @property {AbortSignal} stop Ends the batch before its next record.
+ * @property {(index: number) => void} onSend Gets the position of each record as its verdict is sent.
  */
 
 /** @typedef {{ replacements: Map<string, ListedRecord | null>, readError?: string }} RowChanges */
@@ -33,17 +39,16 @@ const RECORD_CHANGED =
 const OPEN_RECORD = "Open the record to see whether it still needs a verdict.";
 
 /**
- * Resolves the `records` until the signal `stop` is aborted. `change` has the members that all of
- * the requests share. A record that has changed or does not take this verdict is skipped, and any
- * other error ends the batch.
+ * Resolves the `records`. `change` has the members that all of the requests share. A record that has
+ * changed or does not take this verdict is skipped, and any other error ends the batch.
  *
  * Returns a `refusal` if nothing has changed, and the operator can correct the form. Otherwise
  * returns the `resolved` records, the `failures`, and the `conflicts`. A failure has a `message`,
  * and may have a `record`, whose verdict may have taken effect if it `isUnconfirmed`. A conflict has
  * the `listed` record, and the `current` one or null.
- * @type {(verdict: Verdict, change: Change, stop: AbortSignal) => Promise<Outcome | { refusal: string }>}
+ * @type {(verdict: Verdict, change: Change, control: Control) => Promise<Outcome | { refusal: string }>}
  */
-export async function resolveAll({ records, executed }, change, stop) {
+export async function resolveAll({ records, executed }, change, { stop, onSend }) {
   /** @type {Outcome["failures"]} */
   const failures = [];
   const conflicts = [];
@@ -58,8 +63,7 @@ export async function resolveAll({ records, executed }, change, stop) {
       break;
     }
 
-    byId("progress").max = records.length;
-    byId("progress").value = index;
+    onSend(index);
 
     // These keep the verdict from applying to a later attempt, or to a response that arrived later.
     const seen = { attempt: record.attempt, state: record.state };
@@ -86,7 +90,8 @@ export async function resolveAll({ records, executed }, change, stop) {
         // Only a 4xx shows that nothing was written.
         const isUnconfirmed = error.status < 400 || error.status >= 500;
         const effect = isUnconfirmed ? "Your verdict may have taken effect." : "Your verdict was not applied.";
-        const message = `${error.message} Stopped with ${remaining} unconfirmed. ${effect}`;
+        const others = index < records.length - 1 ? " Of these, only this record's verdict was sent." : "";
+        const message = `${error.message} Stopped with ${remaining} unconfirmed.${others} ${effect}`;
         failures.unshift({ record, message, isUnconfirmed });
         break;
       }
@@ -136,7 +141,6 @@ export async function readReplacements({ resolved, conflicts }, { keepsRows }) {
   }
   if (!keepsRows()) return { replacements };
 
-  byId("progress").removeAttribute("value");
   try {
     for (const { id } of resolved) {
       // The operator may have changed the search while the verdicts were being applied.

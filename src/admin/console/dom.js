@@ -80,33 +80,35 @@ export function pluralize(count, noun) {
 
 export const countRecords = (count) => pluralize(count, "record");
 
-const RELATIVE_TIME = new Intl.RelativeTimeFormat("en");
-const SECOND = { name: "second", seconds: 1 };
-const LARGER_UNITS = [
-  { name: "day", seconds: 86400 },
-  { name: "hour", seconds: 3600 },
-  { name: "minute", seconds: 60 },
+const UNITS = [
+  { name: "day", milliseconds: 86_400_000 },
+  { name: "hour", milliseconds: 3_600_000 },
+  { name: "minute", milliseconds: 60_000 },
+  { name: "second", milliseconds: 1000 },
+  { name: "millisecond", milliseconds: 1 },
 ];
 
-/** Shows an RFC 3339 timestamp as, for example, "5 minutes ago". `now` is in Unix milliseconds. */
-export function relativeTime(timestamp, now = Date.now()) {
-  // The negation turns an age of zero into -0, which is formatted as the past.
-  const seconds = -(now - Date.parse(timestamp)) / 1000;
-  const unit = LARGER_UNITS.find((larger) => Math.abs(seconds) >= larger.seconds) ?? SECOND;
-
-  const text = RELATIVE_TIME.format(Math.trunc(seconds / unit.seconds), unit.name);
-  return element("time", { datetime: timestamp, title: timestamp }, text);
-}
-
-/** Returns, for example, "90 seconds" or "24 hours". It rounds down. */
+/**
+ * Returns, for example, "24 hours" or "2 hours 50 minutes". It never rounds, because an operator may
+ * either wait for that time to end, or rely on it to last.
+ */
 export function durationText(milliseconds) {
-  const seconds = milliseconds / 1000;
-  const unit = LARGER_UNITS.find((larger) => seconds >= 2 * larger.seconds) ?? SECOND;
-  return pluralize(Math.floor(seconds / unit.seconds), unit.name);
+  const parts = [];
+  let rest = milliseconds;
+  for (const unit of UNITS.filter((unit) => milliseconds >= 2 * unit.milliseconds)) {
+    const count = Math.floor(rest / unit.milliseconds);
+    if (count) parts.push(pluralize(count, unit.name));
+    rest %= unit.milliseconds;
+  }
+  return parts.join(" ") || pluralize(milliseconds, "millisecond");
 }
 
-/** Shows an RFC 3339 timestamp in UTC, as the report, the log and `oncegate keys` do. */
+/**
+ * Shows an RFC 3339 timestamp in UTC, as the report, the log and `oncegate keys` do. Unlike "in 2
+ * hours", that stays true on a page that is not refreshed.
+ */
 export function absoluteTime(timestamp) {
-  const text = new Date(timestamp).toISOString().replace(/T(.{8}).*/, " $1 UTC");
-  return element("time", { datetime: timestamp, title: timestamp }, text);
+  const [date, time] = new Date(timestamp).toISOString().split(/[T.]/);
+  const parts = [element("span", {}, date), " ", element("span", {}, `${time} UTC`)];
+  return element("time", { datetime: timestamp, title: timestamp }, ...parts);
 }

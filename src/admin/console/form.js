@@ -1,10 +1,12 @@
 // The form of a verdict. It offers the fields that the records allow, and says what the verdict does.
 
-import { absoluteTime, byId, countRecords, durationText, withCode } from "./dom.js";
+import { absoluteTime, byId, countRecords, durationText, element, withCode } from "./dom.js";
 import { findDraft } from "./drafts.js";
 import { otherCaseWarning, parseList } from "./list.js";
 import { isStoredRejection, nameList } from "./record.js";
+import { areEnforced, enforcementWarning } from "./routes.js";
 import { findsParts } from "./search.js";
+import { update } from "./update.js";
 
 const NEEDS_RESPONSE = "The API answered with a 4xx. Enter the response that retries should get instead.";
 
@@ -26,7 +28,10 @@ const MAYBE_KEYLESS =
   "a response, because an identical request may be a new order.";
 
 /** @type {(records: ListedRecord[]) => string} */
-const newOrderRefusal = (records) => `Such an order is refused too, for ${retentionText(records)} after you confirm.`;
+function newOrderRefusal(records) {
+  const condition = areEnforced(records) ? "" : ", while the route enforces";
+  return `Such an order is refused too, for ${retentionText(records)} after you confirm${condition}.`;
+}
 
 /** This is only for a route without keys. A released record that has a key lets its retry execute again. */
 const RELEASE_SOONER = "To allow it sooner, tell the customer what you found, and then use `oncegate keys release`.";
@@ -70,7 +75,6 @@ export function resetForm(verdict) {
   byId("confirm").className = executed ? "primary" : "primary danger";
 
   byId("webhook-advice").textContent = executed ? webhookAdvice(records) : "";
-  byId("keyless-advice").replaceChildren(...withCode(keylessAdvice(verdict)));
   byId("status-field").hidden = !takesResponse(verdict);
   byId("force-field").hidden = true;
   byId("resolve-error").textContent = "";
@@ -149,6 +153,15 @@ function expiryNotice(records) {
 }
 
 /**
+ * Each poll updates the form, which must not clear a selection or make a screen reader repeat itself.
+ * @type {(id: string, text: string) => void}
+ */
+function showText(id, text) {
+  const notice = element("p", {}, ...withCode(text).filter(Boolean));
+  update(byId(id), [...notice.childNodes]);
+}
+
+/**
  * Validates the response that the operator has entered, and says what retries will get.
  * @type {(verdict: Verdict) => void}
  */
@@ -166,9 +179,11 @@ export function updateForm(verdict) {
 
   byId("confirm").disabled = isImpossible(verdict);
 
-  if (isImpossible(verdict)) byId("consequence").textContent = KEEPS_REJECTION;
-  else if (needsResponse && !status) byId("consequence").textContent = NEEDS_RESPONSE;
-  else byId("consequence").textContent = consequence(verdict, status, body);
+  showText("not-enforced", enforcementWarning(records));
+  showText("keyless-advice", keylessAdvice(verdict));
+  if (isImpossible(verdict)) showText("consequence", KEEPS_REJECTION);
+  else if (needsResponse && !status) showText("consequence", NEEDS_RESPONSE);
+  else showText("consequence", consequence(verdict, status, body));
 
   try {
     if (body) JSON.parse(body);
@@ -192,8 +207,11 @@ function consequence({ records, executed }, status, body) {
   const reply = status ? `status ${status} with ${content}` : withoutStatus;
   const hasResponse = status || byId("status").required;
   const condition = hasResponse && records.some(mayLackKey) ? ", but only if they have a key" : "";
+  const protection = areEnforced(records)
+    ? "retries will not reach your API. They will"
+    : "the verdict applies, but only while the record's route enforces. Retries will then";
   return (
-    `For ${retentionText(records)}, retries will not reach your API. They will get ${reply}${condition}. ` +
+    `For ${retentionText(records)}, ${protection} get ${reply}${condition}. ` +
     "If an operation did not run, it will stay undone. After that time, a retry executes."
   );
 }

@@ -4,6 +4,8 @@ import { forgetToken, isReadOnly, request, storePermissions, storeToken, storedT
 import { byId, showNotice } from "./dom.js";
 import { POLL_SECONDS, refreshOverview } from "./overview.js";
 import { closeRecords, isRecordsPage, openRecords } from "./records.js";
+import "./repeats.js";
+import { storeRoutes } from "./routes.js";
 
 const PRINTABLE_ASCII = /^[!-~]+$/;
 
@@ -67,7 +69,9 @@ byId("sign-in").addEventListener("submit", async (event) => {
     if (!PRINTABLE_ASCII.test(token)) {
       throw new Error("An admin token consists of ASCII characters without spaces.");
     }
-    storePermissions(await request("overview", { token }));
+    const overview = await request("overview", { token });
+    storePermissions(overview);
+    storeRoutes(overview);
     storeToken(token);
   } catch (error) {
     byId("token").select();

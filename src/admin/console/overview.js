@@ -1,9 +1,10 @@
 // The overview page. It lays out the report, whose parts the server has chosen and worded.
 
 import { isReadOnly, request, storePermissions } from "./api.js";
-import { byId, capitalized, element, relativeTime, routeLabel, sentence, svgElement, withCode } from "./dom.js";
+import { absoluteTime, byId, capitalized, element, routeLabel, sentence, svgElement, withCode } from "./dom.js";
 import { notice, partyBox } from "./findings.js";
 import { recentAnswers } from "./recent.js";
+import { storeRoutes } from "./routes.js";
 import { update } from "./update.js";
 
 export const POLL_SECONDS = 5;
@@ -17,6 +18,7 @@ export async function refreshOverview() {
     const [overview, report] = await Promise.all([request("overview"), request("report")]);
     // A reload of the configuration can change what the token is allowed to do.
     storePermissions(overview);
+    storeRoutes(overview);
     showSummary(report);
     showUnknownCount(report.unknown_records);
     showInstance(overview);
@@ -54,7 +56,7 @@ function showInstance({ version, since, configuration: { store } }) {
   const details = [`oncegate ${version} at ${location.host}`, ...storeDetails.filter(Boolean)];
 
   show("instance", [new Text(details.join(" · "))]);
-  show("since", [new Text("since this instance started "), relativeTime(since)]);
+  show("since", [new Text("since this instance started at "), absoluteTime(since)]);
 }
 
 function showRoutes({ routes, findings }, configured) {

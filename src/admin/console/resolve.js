@@ -1,12 +1,13 @@
 // The confirmation dialog that resolves records. It fires `resolved` on the window when it has
 // finished, and has updated the table.
 
-import { storedToken } from "./api.js";
+import { request, storedToken } from "./api.js";
 import { readReplacements, resolveAll } from "./batch.js";
 import { byId, countRecords, element, showNotice, untrusted, withCode } from "./dom.js";
 import { discardDraft, saveDraft } from "./drafts.js";
 import { enteredChange, resetForm, updateForm, verdictName } from "./form.js";
 import { displayName, nameList, recordUrl } from "./record.js";
+import { storeRoutes } from "./routes.js";
 import { unreadableWarning } from "./search.js";
 import { sharingReference } from "./sharing.js";
 import { focusRow, listedRecords, replaceRows, selectAll } from "./table.js";
@@ -19,6 +20,8 @@ const fields = byId("resolve-fields");
 let pending;
 /** Closing the dialog aborts this, which stops the batch before its next record. */
 let running = new AbortController();
+/** The nodes that say what the batch is waiting for. There are none while no batch is running. */
+let waitingFor = [];
 
 /**
  * Opens the dialog, which asks whether to mark `records` as `executed` or as not executed. If
@@ -35,6 +38,42 @@ export function confirmResolution(records, { executed, keepsRows }) {
   pending = { records, executed, keepsRows, viewHash: location.hash };
   resetForm(pending);
   dialog.showModal();
+
+  // With a restored reason the form is complete, so in a field a second Enter would confirm it.
+  byId(byId("reason").value ? "resolve-title" : "reason").focus();
+
+  // A reload may have changed a route's mode since the last poll. If this fails, a later poll will tell.
+  request("overview").then(storeRoutes, () => {});
+}
+
+/** Removes the messages about earlier actions, which could be taken for the result of this one. */
+function clearMessages() {
+  for (const id of ["resolve-error", "record-error", "failures", "copied", "resolved"]) byId(id).replaceChildren();
+}
+
+/** Sets `waitingFor`, which takes the place of the progress bar once the operator has closed the dialog. */
+function showWaiting(...nodes) {
+  waitingFor = nodes;
+  byId("pending").replaceChildren(...(running.signal.aborted ? nodes : []));
+}
+
+function stop() {
+  running.abort();
+  showWaiting(...waitingFor);
+}
+
+function showSent(index) {
+  const { records, executed } = pending;
+  byId("progress").max = records.length;
+  byId("progress").value = index;
+
+  const unsent = records.length - index - 1;
+  showWaiting(
+    index ? `${countRecords(index)} processed. One more verdict was sent: ` : "One verdict was sent: ",
+    untrusted(displayName(records[index])),
+    `, as ${verdictName(executed)}. It has no answer yet, and may still take effect.`,
+    unsent ? ` None will be sent for the remaining ${countRecords(unsent)}.` : "",
+  );
 }
 
 /** Returns the nodes of the notice about the `resolved` records. */
@@ -46,6 +85,7 @@ function summary(resolved, executed) {
 }
 
 function showResults({ executed, viewHash }, resolved, failures, nextRow) {
+  clearMessages();
   byId("resolved").replaceChildren(...summary(resolved, executed));
   showNotice("failures", ...failures.map(failureItem));
 
@@ -118,16 +158,17 @@ function setBusy(isBusy) {
   byId("records-table").inert = isBusy;
   // However a verdict ends, a row that stayed selected would join the next one.
   if (!isBusy) selectAll(false);
+  if (!isBusy) showWaiting();
 }
 
 dialog.addEventListener("submit", async (event) => {
   event.preventDefault();
   const change = enteredChange();
   saveDraft(pending, change);
-  byId("resolve-error").textContent = "";
-  byId("resolved").textContent = "";
+  clearMessages();
   running = new AbortController();
   setBusy(true);
+  showWaiting("No verdict was sent. Waiting for the check of the references to end.");
 
   const needsCheck = change.status && !byId("force").checked;
   const { refusal, warning } = needsCheck ? await checkReferences(pending.records) : {};
@@ -136,7 +177,7 @@ dialog.addEventListener("submit", async (event) => {
     return;
   }
 
-  const result = await resolveAll(pending, change, running.signal);
+  const result = await resolveAll(pending, change, { stop: running.signal, onSend: showSent });
   if (result.refusal) {
     showRefusal(withCode(result.refusal));
     return;
@@ -144,6 +185,9 @@ dialog.addEventListener("submit", async (event) => {
 
   const { resolved, failures } = result;
   discardDraft({ records: resolved, executed: pending.executed });
+
+  byId("progress").removeAttribute("value");
+  showWaiting(`${countRecords(resolved.length)} confirmed so far. Waiting for oncegate to list the changes.`);
 
   // The rows change all at once as the dialog closes, so that none moves under the pointer later.
   const { replacements, readError } = await readReplacements(result, pending);
@@ -156,14 +200,17 @@ dialog.addEventListener("submit", async (event) => {
   showResults(pending, resolved, failures, nextRow);
 });
 // The `close` event waits for the next frame, before which several records could be resolved.
-dialog.addEventListener("cancel", () => running.abort());
+dialog.addEventListener("cancel", stop);
 dialog.addEventListener("close", () => {
-  running.abort();
+  stop();
 
   // A refusal clears the selection, which disables the button that the focus would return to.
   if (!document.activeElement.closest("header, main")) focusRow(pending.records[0]);
 });
 dialog.addEventListener("input", () => updateForm(pending));
+addEventListener("routes", () => {
+  if (dialog.open && !fields.disabled) updateForm(pending);
+});
 byId("failures").addEventListener("keydown", (event) => {
   // Space would scroll the failures out of sight.
   if (event.key === " ") event.preventDefault();
@@ -178,6 +225,6 @@ byId("failures").addEventListener("keydown", (event) => {
   }
 });
 byId("cancel").addEventListener("click", () => {
-  running.abort();
+  stop();
   dialog.close();
 });

@@ -7,7 +7,6 @@ import {
   countRecords,
   element,
   pluralize,
-  relativeTime,
   routeLabel,
   showNotice,
   untrusted,
@@ -89,7 +88,8 @@ function newRow(record) {
   const isUrgent = record.state === "unknown" && timeLeft < EXPIRY_WARNING_MS;
 
   // An unreadable record has neither a route nor times.
-  const expiry = record.expires_at ? relativeTime(record.expires_at) : "";
+  const expiry = record.expires_at ? absoluteTime(record.expires_at) : "";
+  const urgency = isUrgent ? element("div", {}, "Within an hour") : "";
   const node = element(
     "tr",
     { tabindex: -1, class: record.isPartial ? "partial" : "" },
@@ -99,7 +99,7 @@ function newRow(record) {
     element("td", {}, stateBadge(record)),
     element("td", {}, record.upstream_status ?? element("span", { class: "muted" }, "None")),
     element("td", {}, record.since ? absoluteTime(record.since) : ""),
-    element("td", { class: isUrgent ? "error" : "" }, expiry),
+    element("td", { class: isUrgent ? "error" : "" }, expiry, urgency),
     element("td", {}, detailsLink(record)),
   );
 

@@ -4,6 +4,8 @@
 interface ListedRecord {
   id: string;
   state: string;
+  route?: string;
+  method?: string;
   attempt?: string;
   caller?: string;
   since?: string;
@@ -17,6 +19,13 @@ interface ListedRecord {
   keyless?: boolean;
   partly_keyless?: boolean;
   resolved_by_operator?: boolean;
+}
+
+/** A route as `/overview` describes it. */
+interface ConfiguredRoute {
+  name: string;
+  mode: string;
+  methods: string[];
 }
 
 interface Verdict {

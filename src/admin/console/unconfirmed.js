@@ -2,7 +2,8 @@
 
 import { findRecord, storedToken } from "./api.js";
 import { isLaterAttempt } from "./batch.js";
-import { hasChanged, isResolvable } from "./record.js";
+import { byId } from "./dom.js";
+import { hasChanged, isResolvable, recordUrl } from "./record.js";
 import { listedRecords, replaceRows } from "./table.js";
 
 const READ_INTERVAL_MS = 2000;
@@ -40,6 +41,9 @@ async function readUntilChanged(listed, report) {
   do {
     // `undefined` stands for a failed read, and null for a record that is gone.
     const current = storedToken() ? await findRecord(listed.id).catch(() => undefined) : undefined;
+
+    // The operator may have tried to open the record while it could not be read.
+    if (current && location.href === recordUrl(listed)) byId("record-error").textContent = "";
 
     if (current === null || (current && hasChanged(listed, current))) {
       report.data = describeChange(listed, current);

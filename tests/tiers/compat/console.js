@@ -545,12 +545,12 @@ const scenarios = {
     await choose("executed", 0);
     assert.deepEqual(await entered(), ["checked the ledger", "201", '{"id":7}']);
     await page.route(/\/resolve$/, (route) => route.fulfill({ status: 401 }), { times: 1 });
-    await press(page, "Enter");
+    await button(page, "Mark 1 record as executed").click();
     await signIn(page);
 
     await choose("executed", 0);
     await screenshot(page, "kept-draft");
-    await press(page, "Enter");
+    await page.getByLabel("Reason").press("Enter");
     await waitForText(page, "Marked 1 record as executed");
   },
 
@@ -1515,7 +1515,7 @@ const scenarios = {
     await send("/refund", "a", "refund");
     await send("/refund", "a", "refund");
     await page.locator("#urgent .error", { hasText: "create-refund: 1 request repeated" }).waitFor();
-    await waitForText(page, /since it started: 11 of 16 protected requests got a 2xx, most recently \d+ \w+ ago\.$/);
+    await waitForText(page, /since it started: 11 of 16 protected requests got a 2xx, most recently (\d+ \w+ ){1,2}ago\.$/);
     await waitForText(page, "Enforcing create-refund would have refused 0 of 2 since the start");
     await waitForText(page, "2create-refundthe route is in shadow mode");
     assert.deepEqual(await page.locator(".answers :is(strong, span:nth-child(3))").allTextContents(), [

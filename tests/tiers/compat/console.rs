@@ -27,9 +27,13 @@ use crate::{
 /// Each view of the records, with a status of the API that puts a resolvable record in it.
 pub(crate) const VIEWS: [(&str, u16); 3] = [("Unknown", 502), ("Server errors", 500), ("All", 500)];
 
-fn browse_url(scenario: &str, url: &str, token: &str, argument: &str) {
+pub(crate) fn run_scenario(script: &str, scenario: &str, url: &str, token: &str, argument: &str) {
     let screenshots = concat!(env!("CARGO_TARGET_TMPDIR"), "/console");
-    tools::stdout(tools::node("console.js").args([scenario, url, token, screenshots, argument]));
+    tools::stdout(tools::node(script).args([scenario, url, token, screenshots, argument]));
+}
+
+fn browse_url(scenario: &str, url: &str, token: &str, argument: &str) {
+    run_scenario("console.js", scenario, url, token, argument);
 }
 
 pub(crate) fn browse(scenario: &str, proxy: &Proxy, argument: &str) {

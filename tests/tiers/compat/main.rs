@@ -7,6 +7,7 @@ mod apollo;
 mod application_servers;
 mod clients;
 mod console;
+mod console_safety;
 mod console_verdicts;
 mod cors;
 mod cors_retries;
