@@ -1622,7 +1622,7 @@ const scenarios = {
   },
 
   async demo(browser) {
-    const page = await openQueue(browser, 6, { viewport: { width: 1240, height: 664 } });
+    const page = await openQueue(browser, 6, { viewport: { width: 1240, height: 702 } });
     await screenshot(page, "unknown");
 
     // The double clicks that oncegate has stopped are what it is for.
