@@ -222,7 +222,7 @@ groups:
           severity: page
         annotations:
           summary: "{{ $labels.instance }} has stopped writing to its store and needs a restart"
-          description: "A write to the store file failed, or the file was replaced. New keys are rejected and outcomes are not stored. Free up space or repair the disk, then restart oncegate."
+          description: "A sync or another operation on the store file failed, or the file was replaced. New keys are rejected and outcomes are not stored. Repair the disk or free up space, then restart oncegate."
           runbook: docs/troubleshooting.md#store-unavailable
 
       - alert: OncegateNewKeysSuspended

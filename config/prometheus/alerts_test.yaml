@@ -669,7 +669,7 @@ tests:
               severity: page
             exp_annotations:
               summary: "proxy-1 has stopped writing to its store and needs a restart"
-              description: "A write to the store file failed, or the file was replaced. New keys are rejected and outcomes are not stored. Free up space or repair the disk, then restart oncegate."
+              description: "A sync or another operation on the store file failed, or the file was replaced. New keys are rejected and outcomes are not stored. Repair the disk or free up space, then restart oncegate."
               runbook: docs/troubleshooting.md#store-unavailable
       - eval_time: 11m
         alertname: OncegateStoreFrozen

@@ -24,6 +24,8 @@ pub struct Health {
     /// Set while the store has too little space for new claims, unless the backend refuses them
     /// itself.
     pub low_capacity: Option<LowCapacity>,
+    /// Whether the store accepts no writes until the process restarts.
+    pub is_frozen: bool,
     /// The usage and size limit, or `None` if the store has no limit or frees space by eviction.
     pub space: Option<Space>,
     /// How many data losses this instance has detected, or learned of from other instances.
@@ -61,6 +63,9 @@ impl HealthTracker {
         let now = Instant::now();
 
         self.warn_if_filling(health.space.map_or(0.0, Space::ratio));
+        if health.is_frozen {
+            suspensions.mark_frozen();
+        }
         for reason in [SuspendReason::Full, SuspendReason::LowDisk] {
             match &health.low_capacity {
                 Some(low) if low.reason == reason => suspensions.suspend(reason, &low.message),

@@ -154,6 +154,8 @@ impl SuspendReason {
 pub struct Suspensions {
     /// Whether `reasons` is non-empty. Claims read this to avoid the lock.
     suspended: AtomicBool,
+    /// See [`Self::mark_frozen`].
+    frozen: AtomicBool,
     /// The active reasons, each with a limiter that allows one log line every 90 seconds. That is
     /// longer than the suspension after a data loss lasts by default (`store.quarantine`), so that
     /// each loss is logged only once.
@@ -193,6 +195,11 @@ impl Suspensions {
         self.suspended.store(true, Ordering::SeqCst);
     }
 
+    /// Stops logging the end of a suspension, because the store will refuse claims all the same.
+    pub(in crate::store) fn mark_frozen(&self) {
+        self.frozen.store(true, Ordering::SeqCst);
+    }
+
     /// Clears the suspension for `reason`. Claims resume if no other reason is active.
     pub fn resume(&self, reason: SuspendReason) {
         let mut reasons = self.reasons.lock();
@@ -205,7 +212,7 @@ impl Suspensions {
         self.suspended.store(!accepting_claims, Ordering::SeqCst);
         drop(reasons);
 
-        if was_logged {
+        if was_logged && !self.frozen.load(Ordering::SeqCst) {
             tracing::info!(
                 reason = reason.description(),
                 accepting_claims,

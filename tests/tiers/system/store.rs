@@ -4,7 +4,7 @@ mod capacity;
 mod causes;
 mod chunked_reads;
 mod config_check;
-mod failed_sync;
+mod disk_faults;
 mod index;
 mod postgres;
 mod redis;

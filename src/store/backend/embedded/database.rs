@@ -4,7 +4,7 @@ use std::{io, path::Path};
 
 use bytes::Bytes;
 use oncegate_core::idempotency::{StoreTime, record::codec};
-use rusqlite::Connection;
+use rusqlite::{Connection, ffi};
 
 use super::{
     clock::{Clock, StartupTime},
@@ -144,9 +144,10 @@ impl Database {
     /// Starts a new WAL, with `generation` as its first commit. This must directly follow
     /// [`Self::copy_wal`], because the first commit after a complete copy restarts the WAL.
     fn start_wal(&mut self, generation: Generation) -> rusqlite::Result<()> {
-        self.generation = generation;
         self.connection
-            .pragma_update(None, "user_version", generation.to_user_version())
+            .pragma_update(None, "user_version", generation.to_user_version())?;
+        self.generation = generation;
+        Ok(())
     }
 
     /// Replaces the previous process's `claims` with unknown outcomes.
@@ -216,10 +217,32 @@ impl Database {
         Ok(())
     }
 
-    /// Copies the WAL into the database file, and starts a new WAL with the next count.
-    fn checkpoint(&mut self) -> rusqlite::Result<()> {
+    /// Copies the WAL into the database file, and starts a new WAL with the next count. It can be
+    /// repeated after a [lack of space](Self::lacked_space).
+    pub(super) fn checkpoint(&mut self) -> rusqlite::Result<()> {
         self.copy_wal()?;
         self.start_wal(self.generation.next())
+    }
+
+    /// Returns whether the `error` of the call that has just failed means only that the disk or a
+    /// quota is full. That call has then committed nothing, and has lost no earlier commit:
+    ///
+    /// - A transaction is committed by its last write to the WAL, so a failed write precedes the
+    ///   commit (`walFrames` in SQLite's `wal.c`).
+    /// - A checkpoint keeps the WAL until all of it is copied and synced (`walCheckpoint`).
+    /// - A failed sync is `SQLITE_IOERR_FSYNC`, even if it lacked space (`unixSync`).
+    pub(super) fn lacked_space(&self, error: &rusqlite::Error) -> bool {
+        let is_full = match error.sqlite_error().map(|error| error.extended_code.get()) {
+            Some(ffi::SQLITE_FULL) => true,
+            // SQLite has no code for `EDQUOT`, and its own `sqlite3_system_errno` reads `errno` too.
+            Some(ffi::SQLITE_IOERR_WRITE) => {
+                io::Error::last_os_error().kind() == io::ErrorKind::QuotaExceeded
+            }
+            Some(_) | None => false,
+        };
+
+        let is_rolled_back = self.connection.is_autocommit();
+        is_full && is_rolled_back
     }
 
     /// Makes the database file complete without its WAL. Nothing may be committed afterwards.

@@ -5,7 +5,9 @@
 //! reply after the commit. A conflict or a read gets it at once, so a replay does not wait for the
 //! disk.
 //!
-//! After an I/O error the writer *freezes*: it still reads, but writes nothing until the process
+//! After a write that only lacked space, the writer refuses all writes until a checkpoint succeeds.
+//!
+//! After any other I/O error it *freezes*: it still reads, but writes nothing until the process
 //! restarts. A write that fails for this reason gets one of two errors:
 //!
 //! - [`StoreError::Frozen`] if it never reached the file, so it certainly was not applied.
@@ -32,6 +34,7 @@ use crate::{
     store::{
         BusyReason, Health, StoreError,
         backend::{Change, Row, Selection, When, Written, tombstones::Tombstones},
+        checks::{health::LowCapacity, suspension::SuspendReason},
     },
 };
 
@@ -47,6 +50,8 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// A batch deletes up to this many expired records plus one per change, so that deletion keeps up
 /// under load.
 const SWEPT_PER_BATCH: usize = 64;
+
+const DISK_FULL: &str = "the store's disk or its quota is full; free disk space";
 
 /// The channel for one reply. Sending fails only if the caller has timed out or was cancelled, so
 /// the writer ignores that error.
@@ -134,6 +139,7 @@ struct StagedChange {
     row: Option<Bytes>,
     /// The time at which the write's precondition held. It is stored as the time of the write.
     time: StoreTime,
+    tombstone: Option<ClaimToken>,
 }
 
 /// The reply to a staged write, which is sent only after the commit.
@@ -157,6 +163,7 @@ impl Batch {
         let change = StagedChange {
             row: request.row,
             time,
+            tombstone: request.tombstone,
         };
         self.bytes += change.row.as_ref().map_or(0, Bytes::len);
         self.changes.insert(request.id, change);
@@ -173,6 +180,11 @@ enum State {
     Idle,
     /// There may be expired records, so the writer runs one batch after another without waiting.
     Sweeping,
+    /// A write has lacked space, and none is attempted until a checkpoint succeeds.
+    ///
+    /// The checkpoint starts a new WAL, which reuses the space of the old one. It also discards the
+    /// frames of the failed commit, which the next start could otherwise take for damage.
+    DiskFull,
     /// The writer has failed, or the store was opened only for reading.
     ///
     /// The writer never leaves this state, because the file's contents are unknown after an I/O
@@ -227,7 +239,7 @@ impl Writer {
             if backlog.is_empty() {
                 let max_wait = match self.state {
                     State::Sweeping => Duration::ZERO,
-                    State::Idle | State::Frozen { .. } => MAINTENANCE_INTERVAL,
+                    State::Idle | State::DiskFull | State::Frozen { .. } => MAINTENANCE_INTERVAL,
                 };
                 match queue.recv_timeout(max_wait) {
                     Ok(command) => backlog.push_back(command),
@@ -241,8 +253,8 @@ impl Writer {
                 last_maintenance = Instant::now();
             }
 
-            // A failed commit or a panic drops the batch's reply channels. A caller whose channel
-            // closes without a reply reports `Indeterminate`.
+            // An error or a panic drops the batch's reply channels. A caller whose channel closes
+            // without a reply reports `Indeterminate`.
             let result = catch_unwind(AssertUnwindSafe(|| self.run_batch(&mut backlog, queue)));
             match result {
                 Ok(Ok(())) => {}
@@ -257,8 +269,42 @@ impl Writer {
     fn maintain(&mut self) {
         self.space.refresh(&self.database.files.path);
         self.freeze_if_file_is_gone();
-        if !self.is_frozen() {
+        self.recover_if_disk_was_full();
+        if self.check_writable().is_ok() {
             self.state = State::Sweeping;
+        }
+    }
+
+    fn recover_if_disk_was_full(&mut self) {
+        match self.state {
+            State::DiskFull => {}
+            State::Idle | State::Sweeping | State::Frozen { .. } => return,
+        }
+
+        match self.database.checkpoint() {
+            Ok(()) => {
+                tracing::info!("the store file can be written again");
+                self.state = State::Idle;
+            }
+            Err(error) if self.database.lacked_space(&error) => {}
+            Err(error) => self.freeze(&error.to_string()),
+        }
+    }
+
+    /// Enters [`State::DiskFull`] if the write that returned `result` only lacked space. Returns
+    /// any other error.
+    fn pause_if_disk_full(&mut self, result: rusqlite::Result<()>) -> rusqlite::Result<()> {
+        match result {
+            Err(error) if self.database.lacked_space(&error) => {
+                tracing::error!(
+                    file = %self.database.files.path.display(),
+                    "{DISK_FULL}. Until then, new keys are rejected and outcomes wait in memory, \
+                     so do not restart oncegate"
+                );
+                self.state = State::DiskFull;
+                Ok(())
+            }
+            Ok(()) | Err(_) => result,
         }
     }
 
@@ -339,9 +385,6 @@ impl Writer {
             }
         };
 
-        if let Some(token) = request.tombstone {
-            self.tombstones.add(&request.id, token);
-        }
         batch.stage(request, written, now);
     }
 
@@ -386,31 +429,44 @@ impl Writer {
 
     /// Commits the batch along with some deletions of expired records, then sends its replies.
     ///
-    /// A frozen writer refuses its writes here and not while staging them, because it can freeze in
-    /// the middle of a batch.
+    /// Writes are refused here and not while they are staged, because the writer can freeze in the
+    /// middle of a batch.
     fn commit(&mut self, batch: Batch) -> rusqlite::Result<()> {
-        let Batch {
-            changes, replies, ..
-        } = batch;
-        if let State::Frozen { reason } = &self.state {
-            for reply in replies {
-                let _ = reply.reply_to.send(Err(frozen_error(reason)));
-            }
+        let expired = self.find_expired(SWEPT_PER_BATCH + batch.changes.len())?;
+        if batch.changes.is_empty() && expired.is_empty() {
             return Ok(());
         }
 
-        let expired = self.find_expired(SWEPT_PER_BATCH + changes.len())?;
-        if changes.is_empty() && expired.is_empty() {
-            return Ok(());
+        if self.check_writable().is_ok() {
+            let applied = self.apply(&expired, &batch.changes);
+            self.pause_if_disk_full(applied)?;
         }
 
+        // The store is still writable only if the batch has been committed.
+        for reply in batch.replies {
+            let result = self.check_writable().map(|()| reply.written);
+            let _ = reply.reply_to.send(result);
+        }
+
+        if self.check_writable().is_ok() {
+            let checkpointed = self.database.checkpoint_if_due();
+            self.pause_if_disk_full(checkpointed)?;
+        }
+        Ok(())
+    }
+
+    fn apply(
+        &mut self,
+        expired: &[RecordId],
+        changes: &BTreeMap<RecordId, StagedChange>,
+    ) -> rusqlite::Result<()> {
         failpoint::hit(Point::BeforeCommit);
         self.database.commit(|transaction| {
             // The deletions come first, because a new record may have an expired record's ID.
-            for id in &expired {
+            for id in expired {
                 tables::delete_expired(transaction, id)?;
             }
-            for (id, change) in &changes {
+            for (id, change) in changes {
                 match &change.row {
                     Some(row) => tables::put(transaction, id, row, change.time)?,
                     None => tables::delete(transaction, id)?,
@@ -420,10 +476,12 @@ impl Writer {
         })?;
         failpoint::hit(Point::AfterCommit);
 
-        for reply in replies {
-            let _ = reply.reply_to.send(Ok(reply.written));
+        for (id, change) in changes {
+            if let Some(token) = change.tombstone {
+                self.tombstones.add(id, token);
+            }
         }
-        self.database.checkpoint_if_due()
+        Ok(())
     }
 
     /// Returns up to `limit` expired records during a sweep, and none otherwise. Ends the sweep if
@@ -431,7 +489,7 @@ impl Writer {
     fn find_expired(&mut self, limit: usize) -> rusqlite::Result<Vec<RecordId>> {
         match self.state {
             State::Sweeping => {}
-            State::Idle | State::Frozen { .. } => return Ok(Vec::new()),
+            State::Idle | State::DiskFull | State::Frozen { .. } => return Ok(Vec::new()),
         }
 
         let now = self.database.clock.now();
@@ -442,10 +500,11 @@ impl Writer {
         Ok(expired)
     }
 
-    /// Closes the database cleanly, unless the writer is frozen.
+    /// Closes the database cleanly, unless it cannot be written.
     fn close(mut self) {
         self.freeze_if_file_is_gone();
-        if self.is_frozen() {
+        self.recover_if_disk_was_full();
+        if self.check_writable().is_err() {
             return;
         }
 
@@ -475,7 +534,7 @@ impl Writer {
     fn is_frozen(&self) -> bool {
         match self.state {
             State::Frozen { .. } => true,
-            State::Idle | State::Sweeping => false,
+            State::Idle | State::Sweeping | State::DiskFull => false,
         }
     }
 }
@@ -536,17 +595,31 @@ impl Writer {
             && self.database.settings == expected
         {
             self.check_writable()?;
-            self.database
-                .set_settings(new)
+            let updated = self.database.set_settings(new);
+            self.pause_if_disk_full(updated)
                 .map_err(|error| self.freeze_after("update", &error))?;
+
+            // If only the checkpoint lacked space, the new settings are committed.
+            if self.database.settings == expected {
+                self.check_writable()?;
+            }
         }
         Ok(self.database.settings.clone())
     }
 
     pub(super) fn health(&self) -> Health {
         let used = self.database.used_bytes;
+        let low_capacity = match self.state {
+            State::DiskFull => Some(LowCapacity {
+                reason: SuspendReason::LowDisk,
+                message: DISK_FULL.to_owned(),
+            }),
+            State::Idle | State::Sweeping | State::Frozen { .. } => self.space.low_capacity(used),
+        };
+
         Health {
-            low_capacity: self.space.low_capacity(used),
+            low_capacity,
+            is_frozen: self.is_frozen(),
             space: Some(self.space.measure(used)),
             ..Health::default()
         }
@@ -555,6 +628,7 @@ impl Writer {
     pub(super) fn check_writable(&self) -> Result<(), StoreError> {
         match &self.state {
             State::Idle | State::Sweeping => Ok(()),
+            State::DiskFull => Err(StoreError::Suspended(SuspendReason::LowDisk)),
             State::Frozen { reason } => Err(frozen_error(reason)),
         }
     }

@@ -107,6 +107,7 @@ impl Monitor {
         Ok(Health {
             grace_period: grace_until.saturating_duration_since(Instant::now()),
             space: fullest,
+            is_frozen: false,
             data_losses: self.update_loss_count(),
             // Setting this would suspend claims in the whole store. A full primary suspends only
             // its own partitions.

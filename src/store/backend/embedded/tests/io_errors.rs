@@ -1,5 +1,5 @@
-//! After an I/O error the store writes nothing more, still replays, and loses no acknowledged
-//! write.
+//! After an I/O error other than a lack of space, the store writes nothing more. It still replays,
+//! and loses no acknowledged write.
 
 use oncegate_core::idempotency::protocol::decide::StoreFailure;
 use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
@@ -7,6 +7,7 @@ use test_support::isolation::in_child_process;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::*;
+use crate::store::checks::suspension::SuspendReason;
 
 // The numbers of the records in a `populated` database.
 const COMPLETED: u64 = 0;
@@ -126,7 +127,7 @@ async fn write_failure_rejects_claims_but_still_replays() {
 }
 
 #[tokio::test]
-async fn full_disk_rejects_claims_but_still_replays() {
+async fn write_that_lacks_space_is_refused_and_later_ones_succeed() {
     let dir = tempdir().unwrap();
     let database = populated(&dir);
     // Growing the file now fails with the error that SQLite reports for a full disk.
@@ -138,11 +139,20 @@ async fn full_disk_rejects_claims_but_still_replays() {
 
     let large_body = vec![7; 100_000];
     let swapped = complete(&store, CLAIMED, &large_body).await;
-    assert!(matches!(swapped, Err(StoreError::Indeterminate(_))));
+    assert!(
+        matches!(swapped, Err(StoreError::Suspended(SuspendReason::LowDisk))),
+        "{swapped:?}"
+    );
+    assert_eq!(state(&store, CLAIMED).await, Some(State::Claimed));
 
-    let error = store.ping().await.unwrap_err();
-    assert!(error.to_string().contains("disk is full"), "{error}");
-    assert_frozen_until_restart(store, &dir).await;
+    wait_until(async || store.ping().await.is_ok()).await;
+    assert_applied(complete(&store, CLAIMED, b"paid").await);
+
+    let crashed = Image::read(&dir).write_to_new_dir();
+    let store = open_store(&crashed, WALL);
+    for number in [COMPLETED, CLAIMED] {
+        assert_eq!(state(&store, number).await, Some(paid().state));
+    }
 }
 
 #[tokio::test]
