@@ -9,7 +9,7 @@ mod request;
 use std::path::PathBuf;
 
 use oncegate_core::idempotency::{
-    RequestHead, WallMillis,
+    CancelHeader, RequestHead, WallMillis,
     identity::caller::{PeerTrust, UpstreamIdentity, VerifiedIdentity, strip_untrusted_headers},
     probe::verdict,
 };
@@ -92,8 +92,13 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     let loaded = config_lookup::load(args.config.as_deref(), "explain the request with")?;
 
     // The proxy removes other spellings of a trusted header even if it trusts the peer.
-    let trusted_headers = &loaded.settings.proxy.trusted_headers;
-    strip_untrusted_headers(&mut request.headers, trusted_headers, PeerTrust::Trusted);
+    let proxy = &loaded.settings.proxy;
+    strip_untrusted_headers(
+        &mut request.headers,
+        &proxy.trusted_headers,
+        PeerTrust::Trusted,
+    );
+    request.cancel = CancelHeader::take(&mut request.headers, &proxy.key_headers);
 
     let explanation = explanation::explain(&loaded.settings, &request);
     let explanation_exit =

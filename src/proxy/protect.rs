@@ -206,7 +206,10 @@ async fn wait_to_identify(
 
     let need = match context.cancel {
         CancelHeader::Absent => UpstreamNeed::UpOrTrial,
-        CancelHeader::Valid | CancelHeader::Invalid | CancelHeader::Drill(_) => UpstreamNeed::Up,
+        CancelHeader::Valid
+        | CancelHeader::Invalid
+        | CancelHeader::Missing
+        | CancelHeader::Drill(_) => UpstreamNeed::Up,
     };
     // The record cannot be read without the caller. That of a `request-hash` key lasts only for
     // `key.window`, so it could expire unnoticed during a wait.

@@ -104,7 +104,7 @@ impl RequestContext {
         });
         proxy.observations.peers.record(peer.untrusted_proxy());
 
-        let cancel = CancelHeader::take(&mut parts.headers);
+        let cancel = CancelHeader::take(&mut parts.headers, &config.settings.key_headers);
         let inbound = Arc::new(InboundHead {
             parts,
             validated,

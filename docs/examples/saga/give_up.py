@@ -8,18 +8,27 @@ import time
 Response = collections.namedtuple("Response", "status headers body")
 
 
-def give_up(connection, method, path, headers, body, deadline):
+def give_up(connection, method, path, headers, body, deadline, key_header="Idempotency-Key"):
     """Returns "cancelled", "compensate" or "escalate", and the last Response, if there was one.
 
     Pass an HTTPSConnection with a timeout, and the original request with its key. `deadline` is a Unix time, which
-    should leave room for the route's `lease` and any `probe.settle`.
+    should leave room for the route's `lease` and any `probe.settle`. `key_header` names the header with the key. Pass
+    None if the key is in the query or the body.
 
     An operator who resolves an unknown outcome as executed must give `--status`, or the result is "escalate".
     """
+    cancellation = {name.lower(): value for name, value in headers.items()} | {"idempotency-cancel": "true"}
+    if key_header:
+        # If a proxy drops Idempotency-Cancel, this suffix makes oncegate refuse the request instead of executing it.
+        key = cancellation.get(key_header.lower())
+        if key is None:
+            raise ValueError(f"the request has no {key_header} header; set key_header")
+        cancellation[key_header.lower()] = f"{key};cancel"
+
     response, delay = None, 0.5
     while True:
         try:
-            connection.request(method, path, body, {**headers, "Idempotency-Cancel": "true"})
+            connection.request(method, path, body, cancellation)
             reply = connection.getresponse()
             response = Response(reply.status, reply.headers, reply.read())
             if action := decide(response):

@@ -22,7 +22,7 @@ pub(super) struct ExplainRequest {
 
 impl ExplainRequest {
     /// Parses the arguments, and reads the body if `data` names a file. `target` is a path or a
-    /// URL. The request's `credentials` are empty.
+    /// URL. The request's `credentials` are empty, and its `cancel` is not read yet.
     pub(super) fn parse(
         method: &str,
         target: &str,
@@ -45,8 +45,7 @@ impl ExplainRequest {
             return Err(invalid_target());
         }
 
-        let mut headers = parse_headers(header_lines, "header")?;
-        let cancel = CancelHeader::take(&mut headers);
+        let headers = parse_headers(header_lines, "header")?;
         let authority = match (uri.authority(), headers.get(header::HOST)) {
             (Some(authority), _) => authority.as_str().to_owned(),
             (None, Some(host)) => String::from_utf8_lossy(host.as_bytes()).into_owned(),
@@ -63,7 +62,7 @@ impl ExplainRequest {
             authority,
             target: path_and_query.to_owned(),
             headers,
-            cancel,
+            cancel: CancelHeader::Absent,
             credentials: VerifiedIdentity::default(),
             body,
         })

@@ -3,7 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use oncegate_core::idempotency::{Policy, policy::InFlight, protocol::cancel};
+use oncegate_core::idempotency::{
+    Policy, identity::key::CANCEL_SUFFIX, policy::InFlight, protocol::cancel,
+};
 use serde_json::{Value, json};
 
 use super::{document::Location, humanize};
@@ -13,11 +15,22 @@ pub(super) const CANCEL_HEADER: &str = "Idempotency-Cancel";
 pub(super) fn key_parameter(location: Location, name: &str, policy: &Policy) -> Value {
     let rules = &policy.key;
 
-    let mut schema = json!({ "type": "string", "minLength": 1, "maxLength": rules.max_length });
+    // A gateway or a generated client that validates the key must let a cancellation through.
+    let allows_suffix = location == Location::Header && cancel::check_route(policy).is_ok();
+    let (max_length, suffix) = if allows_suffix {
+        (
+            rules.max_length + CANCEL_SUFFIX.len(),
+            format!("(?:{CANCEL_SUFFIX})?"),
+        )
+    } else {
+        (rules.max_length, String::new())
+    };
+
+    let mut schema = json!({ "type": "string", "minLength": 1, "maxLength": max_length });
     if let Some(pattern) = &rules.pattern
         && is_portable(pattern.source())
     {
-        schema["pattern"] = json!(format!("^(?:{})$", pattern.source()));
+        schema["pattern"] = json!(format!("^(?:{}){suffix}$", pattern.source()));
     }
 
     let description = format!(
@@ -64,8 +77,10 @@ fn is_portable(pattern: &str) -> bool {
 
 pub(super) fn cancel_parameter() -> Value {
     let description = "To give up on an operation, send its request again with this header. That \
-         request is never executed. Idempotency-Status: cancelled means that the operation did not \
-         run and will not run. Any other response is that of a retry, and nothing is undone.";
+         request is never executed. If the key is in a header, also append ;cancel to that header, \
+         so that the request is refused if a proxy drops this one. Idempotency-Status: cancelled \
+         means that the operation did not run and will not run. Any other response is that of a \
+         retry, and nothing is undone.";
 
     json!({
         "name": CANCEL_HEADER,

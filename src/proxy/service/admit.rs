@@ -144,8 +144,8 @@ pub(super) async fn admit(
         .routes
         .check_method_override(&head, admitted.admission);
 
-    // Forwarding a request with `Idempotency-Cancel` would execute the operation. `cancel.admit`
-    // therefore rejects it if it would be passed through or shadowed.
+    // Forwarding a cancellation would execute the operation. `cancel.admit` therefore rejects it if
+    // it would be passed through or shadowed.
     access.is_cancellation = context.cancel != CancelHeader::Absent;
     admitted.admission = context
         .cancel

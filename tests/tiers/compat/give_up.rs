@@ -92,6 +92,13 @@ impl Deployment {
                 listen {};
                 access_log access.log keys;
                 {location}
+                location /payments/allowed-headers {{
+                    proxy_pass http://unix:{dir}/oncegate.sock;
+                    proxy_pass_request_headers off;
+                    proxy_set_header Host $http_host;
+                    proxy_set_header Authorization $http_authorization;
+                    proxy_set_header Idempotency-Key $http_idempotency_key;
+                }}
                 location /around {{ proxy_pass {}; }}
             }}",
             port.address,
@@ -134,7 +141,7 @@ impl Deployment {
     /// Waits until nginx has answered a cancellation of `step` with `status`.
     fn wait_for_answer(&self, step: Step, status: u16) {
         let log = self.proxy.config.dir().join("access.log");
-        let line = format!("{} {status}", step.key());
+        let line = format!("{};cancel {status}", step.key());
         self.proxy
             .wait_until(&line, || fs::read_to_string(&log).unwrap().contains(&line));
     }
@@ -252,6 +259,19 @@ fn cancellation_that_went_around_oncegate_is_not_repeated() {
 
     assert_eq!(deployment.give_up(post("/around")).result(), "escalate 201");
     assert_eq!(deployment.api.executions_total(), 1);
+}
+
+#[test]
+fn cancellation_does_not_pay_if_nginx_passes_only_allowed_headers() {
+    let deployment = Deployment::start(409);
+    let step = post("/payments/allowed-headers");
+
+    assert_eq!(deployment.give_up(step).result(), "escalate 400");
+    assert_eq!(deployment.api.executions_total(), 0);
+
+    step.request()
+        .send(&deployment.front())
+        .assert_executed(201);
 }
 
 #[test]

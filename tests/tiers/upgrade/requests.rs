@@ -7,6 +7,7 @@ use crate::{
     deployment::each_deployment,
     support::{
         backend::Backend,
+        cancel::cancel,
         client::Req,
         jwt::hmac_token,
         proxy::{ProxyBuilder, stop},
@@ -147,5 +148,22 @@ fn hosts_from_an_unlisted_local_peer_are_replayed() {
             stop(proxy);
         }
         assert_eq!(deployment.upstream.executions_total(), requests.len());
+    });
+}
+
+/// A binary that does not know the suffix takes the key for invalid.
+#[test]
+fn cancellation_with_the_suffix_never_executes() {
+    let request = Req::post("/lookup/cancelled")
+        .auth("a")
+        .header("Idempotency-Key", "order-1;cancel");
+
+    each_deployment(Backend::embedded, "hold", |deployment| {
+        let proxy = deployment.first.start();
+        let response = proxy.send(&cancel(request.clone()));
+        assert!([400, 410].contains(&response.status), "{response:?}");
+
+        assert_eq!(proxy.send(&request).status, 400);
+        assert_eq!(deployment.upstream.executions_total(), 0);
     });
 }

@@ -26,6 +26,10 @@ const REQUEST_HASH_PREFIX: &str = "request-hash\n";
 /// character. Frozen: see `docs/upgrading.md`.
 const PART_SEPARATOR: char = '\t';
 
+/// What a cancellation may append to the header with its key. It makes the key invalid, so the
+/// request cannot execute if a proxy drops `Idempotency-Cancel`.
+pub const CANCEL_SUFFIX: &str = ";cancel";
+
 /// A validated, unquoted idempotency key. Keys are treated as secrets, so `Debug` omits the value.
 #[derive(Clone, PartialEq, Eq, Hash, derive_more::Debug)]
 #[debug("IdempotencyKey(…)")]
@@ -45,6 +49,12 @@ pub enum KeyError {
     /// parameters or invalid quoting.
     #[error("it must be a single string, quoted or unquoted, without parameters")]
     Malformed,
+    /// The header ends with [`CANCEL_SUFFIX`].
+    #[error(
+        "only a request with `Idempotency-Cancel: true` may append `;cancel` to it; a proxy may \
+         have dropped that header"
+    )]
+    CancelSuffix,
     /// The key is empty or only whitespace.
     #[error("it is empty")]
     Empty,
@@ -99,6 +109,9 @@ impl IdempotencyKey {
         let value = trim_ows(value);
         if !value.iter().all(|byte| matches!(byte, b' '..=b'~')) {
             return Err(KeyError::Charset);
+        }
+        if value.ends_with(CANCEL_SUFFIX.as_bytes()) {
+            return Err(KeyError::CancelSuffix);
         }
 
         let key = match value.first() {

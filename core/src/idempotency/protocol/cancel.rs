@@ -11,21 +11,24 @@
 //!
 //! The proxy uses the methods of [`CancelHeader`] in this order:
 //!
-//! 1. `take` reads the header, before the request is routed.
+//! 1. `take` reads the header and the key's [`CANCEL_SUFFIX`], before the request is routed.
 //! 2. `admit` rejects a cancellation that would be forwarded without protection.
 //! 3. `on_unidentified` chooses the error if the caller cannot be identified.
 //! 4. `intent` checks the route's settings, the key and the caller.
 //!
 //! [`StoredResponse::cancellation`]: crate::idempotency::StoredResponse::cancellation
 
-use http::{HeaderMap, HeaderName};
+use http::{HeaderMap, HeaderName, HeaderValue};
 
 use super::{
     decide::{Admission, PassthroughReason},
     rejection::{CancelRejection, Rejection},
 };
 use crate::idempotency::{
-    identity::{caller::Caller, key::IdempotencyKey},
+    identity::{
+        caller::Caller,
+        key::{CANCEL_SUFFIX, IdempotencyKey},
+    },
     message::request::{is_same_name, remove_headers, trim_ows},
     policy::{
         Anonymous, Mode, OnStoreDown, Policy, ScopeSource, Uniqueness, risk::first_unsafe_release,
@@ -57,6 +60,9 @@ pub enum CancelHeader {
     /// The header is repeated, has another value, or is spelled with an underscore. Ignoring it
     /// would execute an operation that the client wants to give up.
     Invalid,
+    /// The header is missing, although a key's header ends with [`CANCEL_SUFFIX`]. A proxy has
+    /// probably dropped it, so the request is rejected even where an invalid key would be ignored.
+    Missing,
     /// `oncegate drill` asks what an error looks like. It uses this header because no release
     /// forwards a request that has it.
     Drill(SimulatedError),
@@ -74,15 +80,23 @@ pub enum SimulatedError {
 }
 
 impl CancelHeader {
-    /// Reads the header and removes it from `headers`.
+    /// Reads the header and removes it from `headers`. If it is valid, this also removes
+    /// [`CANCEL_SUFFIX`] from the `key_headers`, which are those of all routes.
     ///
     /// The rest of the request is then the original one, so no setting can give a cancellation
     /// another route, record ID or fingerprint, and no request to the upstream can carry the
     /// header.
-    pub fn take(headers: &mut HeaderMap) -> Self {
+    pub fn take(headers: &mut HeaderMap, key_headers: &[HeaderName]) -> Self {
         let is_cancel_header = |name: &HeaderName| is_same_name(name.as_str(), CANCEL_HEADER);
         if !headers.keys().any(is_cancel_header) {
-            return Self::Absent;
+            let has_suffix = headers
+                .iter()
+                .any(|(name, value)| without_suffix(value).is_some() && key_headers.contains(name));
+            return if has_suffix {
+                Self::Missing
+            } else {
+                Self::Absent
+            };
         }
 
         let lines: Vec<_> = headers
@@ -99,7 +113,18 @@ impl CancelHeader {
         };
 
         remove_headers(headers, is_cancel_header);
-        header
+        if header != Self::Valid {
+            return header;
+        }
+
+        for (name, value) in headers.iter_mut() {
+            if let Some(original) = without_suffix(value)
+                && key_headers.contains(name)
+            {
+                *value = original;
+            }
+        }
+        Self::Valid
     }
 
     /// Adjusts `admission`, the route's decision to protect, reject or only forward the request.
@@ -160,7 +185,14 @@ impl CancelHeader {
         match self {
             Self::Absent => return Ok(Intent::Execute),
             Self::Invalid | Self::Drill(_) => return Err(CancelRejection::InvalidHeader),
+            Self::Missing => return Err(CancelRejection::MissingHeader),
             Self::Valid => {}
+        }
+
+        // Inside quotes, a query or a body, the suffix makes another valid key. Cancelling that
+        // would answer `cancelled` although the operation may have run.
+        if key.parts().any(|part| part.ends_with(CANCEL_SUFFIX)) {
+            return Err(CancelRejection::MisplacedSuffix);
         }
 
         check_route(policy)?;
@@ -177,6 +209,12 @@ impl CancelHeader {
 
         Ok(Intent::Cancel)
     }
+}
+
+/// Returns `value` without [`CANCEL_SUFFIX`], or `None` if it does not end with that.
+fn without_suffix(value: &HeaderValue) -> Option<HeaderValue> {
+    let original = trim_ows(value.as_bytes()).strip_suffix(CANCEL_SUFFIX.as_bytes())?;
+    HeaderValue::from_bytes(trim_ows(original)).ok()
 }
 
 /// Checks that a route with this `policy` honours at least some cancellations.
@@ -310,8 +348,44 @@ mod tests {
             (vec![other, valid, underscore], CancelHeader::Invalid),
         ] {
             let mut request = headers(&lines);
-            assert_eq!(CancelHeader::take(&mut request), expected, "{lines:?}");
+            assert_eq!(CancelHeader::take(&mut request, &[]), expected, "{lines:?}");
             assert_eq!(request, headers(&[other]), "{lines:?}");
+        }
+    }
+
+    #[test]
+    fn suffix_is_removed_once_from_a_key_beside_a_valid_header() {
+        use CancelHeader::{Absent, Invalid, Missing, Valid};
+
+        for (header, name, sent, expected, left) in [
+            (Some("true"), "x-key", "k1;cancel", Valid, "k1"),
+            (Some("true"), "x-key", "\"k1\" ;cancel ", Valid, "\"k1\""),
+            (
+                Some("true"),
+                "x-key",
+                "k1;cancel;cancel",
+                Valid,
+                "k1;cancel",
+            ),
+            (
+                Some("true"),
+                "x-key",
+                "\"k1;cancel\"",
+                Valid,
+                "\"k1;cancel\"",
+            ),
+            (Some("true"), "x-other", "k1;cancel", Valid, "k1;cancel"),
+            (Some("false"), "x-key", "k1;cancel", Invalid, "k1;cancel"),
+            (None, "x-key", "k1;cancel", Missing, "k1;cancel"),
+            (None, "x-other", "k1;cancel", Absent, "k1;cancel"),
+        ] {
+            let mut lines = vec![(name, sent)];
+            lines.extend(header.map(|value| (CANCEL_HEADER, value)));
+            let mut request = headers(&lines);
+
+            let taken = CancelHeader::take(&mut request, &[HeaderName::from_static("x-key")]);
+            assert_eq!(taken, expected, "{lines:?}");
+            assert_eq!(request, headers(&[(name, left)]), "{lines:?}");
         }
     }
 
@@ -348,7 +422,11 @@ mod tests {
             let unchanged = CancelHeader::Absent.admit(&policy, admission.clone());
             assert_eq!(unchanged, admission);
 
-            for header in [CancelHeader::Valid, CancelHeader::Invalid] {
+            for header in [
+                CancelHeader::Valid,
+                CancelHeader::Invalid,
+                CancelHeader::Missing,
+            ] {
                 let adjusted = header.admit(&policy, admission.clone());
                 assert_eq!(adjusted, Admission::Reject(refusal.into()));
             }
@@ -372,7 +450,11 @@ mod tests {
         // This is the rejection on a route that requires a JWT.
         let no_token = Rejection::CallerUnverified(TokenRejection::Missing);
 
-        for header in [CancelHeader::Valid, CancelHeader::Invalid] {
+        for header in [
+            CancelHeader::Valid,
+            CancelHeader::Invalid,
+            CancelHeader::Missing,
+        ] {
             let without_credentials = header.on_unidentified(Rejection::CallerUnknown);
             assert_eq!(
                 without_credentials,

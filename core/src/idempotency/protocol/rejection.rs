@@ -180,6 +180,12 @@ pub enum CancelRejection {
     /// The header is repeated, misspelled or has another value.
     #[display("the header must be sent once, exactly as `Idempotency-Cancel: true`")]
     InvalidHeader,
+    /// The header is missing, although a key's header ends with `;cancel`.
+    #[display("`;cancel` needs `Idempotency-Cancel: true`, which a proxy may have dropped")]
+    MissingHeader,
+    /// The key itself ends with `;cancel`.
+    #[display("`;cancel` belongs at the end of the key's header, after any quotes")]
+    MisplacedSuffix,
     /// The route has `mode = "off"`.
     #[display("requests to this endpoint are not protected")]
     Off,

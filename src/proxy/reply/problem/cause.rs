@@ -151,6 +151,7 @@ fn key_invalid(error: KeyError) -> &'static str {
     match error {
         KeyError::RepeatedHeader => "the key's header is repeated",
         KeyError::Malformed => "the key is not a single string",
+        KeyError::CancelSuffix => "the key ends with `;cancel`, without `Idempotency-Cancel: true`",
         KeyError::Empty => "the key is empty",
         KeyError::TooLong { .. } => "the key exceeds `key.max_length`",
         KeyError::Charset => "the key is not printable ASCII",

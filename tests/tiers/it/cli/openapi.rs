@@ -549,6 +549,7 @@ fn existing_responses_gain_the_problem_type_and_status_header() {
 fn cancellation_and_401_are_documented_on_routes_that_verify_the_caller() {
     let config = "[upstream]\nurl = 'http://127.0.0.1:9000'\n\
         [[route]]\nname = 'verified'\npath = '/verified'\nscope = ['forward-auth']\n\
+        key = { pattern = '[a-z]+', max_length = 36 }\n\
         forward_auth = { request = 'GET /me', identity = 'json:/id' }\n";
     let operation = json!({ "post": { "responses": { "201": { "description": "Created" } } } });
     let document = json!({
@@ -561,6 +562,9 @@ fn cancellation_and_401_are_documented_on_routes_that_verify_the_caller() {
     let paths = &yaml(&output)["paths"];
 
     let verified = &paths["/verified"]["post"];
+    let key = &verified["parameters"][0]["schema"];
+    assert_eq!(key["pattern"], "^(?:[a-z]+)(?:;cancel)?$");
+    assert_eq!(key["maxLength"], 36 + ";cancel".len());
     assert_eq!(verified["parameters"][1]["name"], "Idempotency-Cancel");
     assert!(verified["responses"]["410"]["content"].is_object());
     assert!(verified["responses"]["401"]["content"].is_object());

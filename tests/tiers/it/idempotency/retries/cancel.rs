@@ -401,6 +401,112 @@ fn cancellation_that_cannot_be_honoured_is_refused_and_never_forwarded() {
     assert_eq!(list_all(&proxy, "").len(), 0);
 }
 
+/// Unlike [`payment`], this does not quote the `value`.
+fn with_key_header(value: &str) -> Req {
+    Req::post("/pay")
+        .header("Idempotency-Key", value)
+        .header("X-User", "alice")
+}
+
+#[test]
+fn suffix_is_removed_from_the_key_of_a_cancellation() {
+    let upstream = Upstream::payments();
+    let proxy = builder(&upstream)
+        .defaults("key = { pattern = 'k[0-9]', max_length = 2 }")
+        .defaults("fingerprint = { headers = ['Idempotency-Key'] }")
+        .start();
+
+    for (paid, delayed) in [("k1", "k2"), ("\"k3\"", "\"k4\"")] {
+        let cancel_key = |key| proxy.send(&cancel(with_key_header(&format!("{key};cancel"))));
+
+        proxy.send(&with_key_header(paid)).assert_executed(201);
+        cancel_key(paid).assert_replayed(201);
+
+        expect_cancelled(&cancel_key(delayed));
+        expect_cancelled(&proxy.send(&with_key_header(delayed)));
+    }
+    assert_eq!(upstream.executions_total(), 2);
+}
+
+#[test]
+fn suffix_may_follow_any_header_of_the_key() {
+    let upstream = Upstream::payments();
+    let proxy = builder(&upstream)
+        .route(
+            "name = 'pay'\npath = '/pay'\n\
+             key = { sources = [['header:X-Order', 'header:X-Step'], 'header:X-Key'] }",
+        )
+        .start();
+    let with = |lines: &[(&str, &str)]| {
+        let request = Req::post("/pay").header("X-User", "alice");
+        lines.iter().fold(request, |request, (name, value)| {
+            request.header(name, value)
+        })
+    };
+
+    let original = with(&[("X-Order", "7"), ("X-Step", "1")]);
+    proxy.send(&original).assert_executed(201);
+    proxy
+        .send(&cancel(with(&[("X-Order", "7;cancel"), ("X-Step", "1")])))
+        .assert_replayed(201);
+
+    expect_cancelled(&proxy.send(&cancel(with(&[("X-Key", "k1;cancel")]))));
+    expect_cancelled(&proxy.send(&with(&[("X-Key", "k1")])));
+    assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
+fn suffix_without_the_header_is_never_forwarded() {
+    let upstream = Upstream::payments();
+    let proxy = builder(&upstream)
+        .route("name = 'shadow'\npath = '/shadow'\nmode = 'shadow'")
+        .route("name = 'off'\npath = '/off'\nmode = 'off'")
+        .route("name = 'query'\npath = '/query'\nkey = { sources = ['query:id', 'header:X-Key'] }")
+        .start();
+
+    for key in ["k1;cancel", "\"k1\";cancel"] {
+        let response = proxy.send(&with_key_header(key));
+        response.assert_problem(400, "key-invalid", "not-executed");
+        assert!(response.text().contains("may have dropped"), "{response:?}");
+    }
+
+    for (method, target, reason) in [
+        ("POST", "/shadow", "shadow mode"),
+        ("POST", "/off", "not protected"),
+        ("DELETE", "/pay", "this method"),
+        ("POST", "/query", "no idempotency key"),
+        ("POST", "/query?id=k1", "may have dropped"),
+    ] {
+        let request = Req::new(method, target)
+            .header("Idempotency-Key", "k1;cancel")
+            .header("X-User", "alice");
+        expect_unsupported(&proxy.send(&request), reason);
+    }
+
+    assert_eq!(upstream.connections(), 0);
+    assert_eq!(list_all(&proxy, "").len(), 0);
+}
+
+#[test]
+fn suffix_inside_the_key_never_gives_cancelled() {
+    let upstream = Upstream::payments();
+    let proxy = builder(&upstream)
+        .defaults("key = { sources = ['header:Idempotency-Key', 'query:id', 'json:/id'] }")
+        .start();
+    let without_header = |target| Req::post(target).header("X-User", "alice");
+
+    for request in [
+        with_key_header("\"k1;cancel\""),
+        without_header("/pay?id=k1%3Bcancel"),
+        without_header("/pay").body(r#"{"id":"k1;cancel"}"#),
+    ] {
+        expect_unsupported(&proxy.send(&cancel(request)), "after any quotes");
+    }
+
+    assert_eq!(upstream.connections(), 0);
+    assert_eq!(list_all(&proxy, "").len(), 0);
+}
+
 #[test]
 fn changed_second_entry_of_the_scope_never_gives_cancelled() {
     for (uniqueness, status, problem, mark) in [
@@ -685,10 +791,16 @@ fn explain_predicts_the_answer() {
     );
     assert!(added.contains("410 cancelled"), "{added}");
 
+    let with_suffix = "Idempotency-Key: k1;cancel";
+    assert_eq!(explain("POST", &[with_suffix, user, header]), cancellation);
+    let dropped = explain("POST", &[with_suffix, user]);
+    assert!(dropped.contains("400 key-invalid"), "{dropped}");
+
     for refused in [
         explain("POST", &[key, header]),
         explain("POST", &[user, header]),
         explain("PUT", &[key, user, header]),
+        explain("PUT", &[with_suffix, user]),
         explain("POST", &[key, user, "Idempotency-Cancel: 1"]),
     ] {
         assert!(refused.contains("400 cancel-unsupported"), "{refused}");
