@@ -9,6 +9,7 @@ use crate::support::{
     backend::{Backend, each_durable_store},
     client::Req,
     postgres::POSTGRES_ADDITIONS,
+    probe::{by_method, lose_response, not_found, pay, with_probe},
     proxy::{ProxyBuilder, run_cli_in, stop},
     scripts::execute_and_disconnect,
     upstream::{Script, Upstream},
@@ -23,6 +24,7 @@ each_durable_store! {
     settings_for_a_newer_reader_prevent_a_start => newer_settings;
     secret_that_an_older_release_stored_is_replaced_by_its_digest => stored_secret;
     texts_that_an_older_release_stored_are_not_printed => unmarked_texts;
+    record_without_a_sender_hash_is_not_released_by_another_tenant => no_sender_hash;
 }
 
 const LATER_FIELD: &[u8] = b"\x0ba new field";
@@ -138,6 +140,37 @@ fn verdict(backend: &Backend) {
     stop(proxy);
     expect_field(&mut store, 'C');
     assert_eq!(upstream.requests().len(), 1);
+}
+
+/// An older release stores no empty sender hash, and may have dropped the request's host.
+fn no_sender_hash(backend: &Backend) {
+    const FIELD_LEN: u8 = 34;
+
+    let upstream = Upstream::start(by_method(lose_response, not_found));
+    let config = with_probe(backend.proxy(&upstream), "0s");
+    let proxy = config.start();
+    proxy
+        .send(&Req::pay("k1"))
+        .assert_problem(502, "outcome-unknown", "unknown");
+    stop(proxy);
+
+    RawStore::new(backend, &config).edit_records(|record| {
+        let (length_at, end) = details_span(record);
+        let field = Vec::from_iter(record.drain(end - usize::from(FIELD_LEN)..end));
+        assert_eq!(field[0], b'S');
+        record[length_at] -= FIELD_LEN;
+    });
+    upstream.set_script(by_method(pay, not_found));
+
+    let proxy = config.start();
+    for (name, value) in [("X-Forwarded-Host", "b.test"), ("X-Forwarded-Prefix", "/b")] {
+        proxy
+            .send(&Req::pay("k1").header(name, value))
+            .assert_problem(409, "outcome-unknown", "unknown");
+    }
+    assert_eq!(upstream.executions("k1"), 1);
+
+    proxy.send(&Req::pay("k1")).assert_executed(201);
 }
 
 fn newer_record(backend: &Backend) {

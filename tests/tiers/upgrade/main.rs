@@ -226,7 +226,9 @@ fn rolling(new_backend: fn() -> Backend) {
 }
 
 #[test]
-fn record_of_an_ordinary_payment_keeps_its_size() {
+fn record_of_an_ordinary_payment_differs_only_by_the_sender_hash() {
+    const SENDER_HASH_BYTES: usize = 34;
+
     each_deployment(Backend::redis, "hold", |deployment| {
         let Backend::Redis(redis) = &deployment.backend else {
             unreachable!("the store is Redis");
@@ -247,8 +249,14 @@ fn record_of_an_ordinary_payment_keeps_its_size() {
         }
 
         let keys = redis.record_keys();
-        let sizes = Vec::from_iter(keys.iter().map(|key| redis.command(&["STRLEN", key])));
+        let size = |key: &String| -> usize {
+            let reply = redis.command(&["STRLEN", key]);
+            reply.trim_start_matches(':').trim().parse().unwrap()
+        };
+        let sizes = Vec::from_iter(keys.iter().map(size));
         assert_eq!(sizes.len(), 2);
-        assert_eq!(sizes[0], sizes[1]);
+
+        let growth = sizes[0].abs_diff(sizes[1]);
+        assert!([0, SENDER_HASH_BYTES].contains(&growth), "{sizes:?}");
     });
 }

@@ -120,7 +120,7 @@ impl IdentifiedRequest<'_> {
     }
 
     /// Returns the hashes of [`OtherHeaders`](super::other_headers::OtherHeaders) that a header
-    /// enters. Older instances compute them too, so compare anything new in [`Hash::Sender`].
+    /// enters. Older instances compute them too, so see `docs/upgrading.md` before any change.
     fn other_hashes(&self, name: &HeaderName, role: Option<Role>, kinds: &Name<'_>) -> Vec<Hash> {
         if name == header::COOKIE && session_cookies(self.headers).is_empty() {
             return Vec::new();

@@ -209,9 +209,8 @@ impl Claim {
         {
             record.set_other_headers(hashes, self.predecessors());
         }
-        if let Some(hash) = self.sender
-            && (self.has_window() || !hash.is_empty())
-        {
+        // A record without this hash matches every retry, so an empty one is stored too.
+        if let Some(hash) = self.sender {
             record.set_sender(hash);
         }
         record

@@ -207,9 +207,8 @@ fn request_for_another_host_cannot_probe_an_unknown_outcome() {
     assert_eq!(upstream.requests().len(), 1);
 }
 
-/// An older release writes the same record for a request that has the header, but drops it.
 #[test]
-fn probe_in_another_tenant_does_not_release_a_record_that_names_none() {
+fn request_that_gains_a_host_or_prefix_cannot_probe_an_unknown_outcome() {
     for line in ["X-Forwarded-Host: b.test", "X-Forwarded-Prefix: /b"] {
         let upstream = Upstream::start(by_method(lose_response, not_found));
         let proxy = with_probe(Proxy::builder(&upstream), "0s").start();
@@ -225,7 +224,7 @@ fn probe_in_another_tenant_does_not_release_a_record_that_names_none() {
 
         proxy
             .send(&in_tenant("k1"))
-            .assert_problem(409, "outcome-unknown", "unknown");
+            .assert_problem(409, "caller-changed", "mismatch");
         assert_eq!(upstream.executions("k1"), 1, "{line}");
 
         // The probe's verdict counts if it has asked the tenant of the first attempt.

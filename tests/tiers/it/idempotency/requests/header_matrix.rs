@@ -46,6 +46,7 @@ const CHANGES: &[[&str; 3]] = &[
     ["Authorization", "Bearer a", "Bearer b"],
     ["Authorization", "Bearer sk_test_a", "Bearer sk_test_b"],
     ["Authorization", "Bearer sk_test_a", "Bearer sk_live_a"],
+    ["Authorization", "Bearer sk_live_a", "Bearer sk_test_a"],
     ["X-Auth-Token", "a", "b"],
     ["X-Auth-Token", JWT, JWT],
     ["X-Auth-Token", "SANDBOX-a", "a"],
@@ -60,6 +61,7 @@ const CHANGES: &[[&str; 3]] = &[
     ["Forwarded", "for=192.0.2.1", "for=192.0.2.2"],
     ["Origin", "https://a.test", "https://b.test"],
     ["X-Forwarded-Prefix", "/shop-a", "/shop-b"],
+    ["X-Forwarded-Prefix", ABSENT, "/shop-b"],
     ["X-Envoy-Original-Path", "/a/pay", "/b/pay"],
     // Users
     ["X-Member-Id", "1", "2"],
@@ -78,7 +80,9 @@ const CHANGES: &[[&str; 3]] = &[
     // Operations
     ["SOAPAction", "a", "b"],
     ["X-Dry-Run", "true", ABSENT],
+    ["X-Dry-Run", ABSENT, "true"],
     ["X-Validate-Only", "true", ABSENT],
+    ["X-Validate-Only", ABSENT, "true"],
     ["X-Validate-Only", "false", ABSENT],
     ["Prefer", "tx=rollback", ABSENT],
     ["Prefer", "wait=1", "wait=2"],

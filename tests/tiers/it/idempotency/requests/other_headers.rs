@@ -241,6 +241,35 @@ fn guests_with_one_id_are_kept_apart() {
 }
 
 #[test]
+fn request_that_gains_a_sign_of_another_sender_gets_no_replay() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        if exchange.request.target != "/me" {
+            return exchange.pay();
+        }
+        exchange.respond(200, &[], br#"{"id":7}"#);
+    }));
+    let proxy = Proxy::builder(&upstream)
+        .defaults("scope = ['forward-auth']")
+        .defaults("forward_auth = { request = 'GET /me', identity = 'json:/id' }")
+        .start();
+    let with_token = |token| Req::post("/pay").key(UUID).auth(token);
+    proxy.send(&with_token("sk_live_a")).assert_executed(201);
+
+    for other in [
+        with_token("sk_test_a"),
+        with_token("sk_live_a").header("X-Member-Id", "2"),
+        with_token("sk_live_a").header("X-Forwarded-Prefix", "/shop-b"),
+    ] {
+        proxy
+            .send(&other)
+            .assert_problem(409, "caller-changed", "mismatch");
+    }
+
+    proxy.send(&with_token("sk_live_b")).assert_replayed(201);
+    assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
 fn excluding_cookie_exempts_the_session_of_an_earlier_record() {
     let upstream = Upstream::payments();
     let config = Proxy::builder(&upstream);

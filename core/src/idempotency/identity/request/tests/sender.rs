@@ -26,6 +26,10 @@ impl Sender {
         claim.record(State::Completed(StoredResponse::cancellation()))
     }
 
+    fn has_empty_hash(&self, lines: Headers<'_>) -> bool {
+        self.record(lines).sender() == Some(&HeaderHash::default())
+    }
+
     fn retry(&self, first: Headers<'_>, second: Headers<'_>) -> Option<Difference> {
         self.request(second).difference_from(&self.record(first))
     }
@@ -83,7 +87,7 @@ fn stable_user_header_is_compared_with_any_scope_and_key() {
     ] {
         assert_eq!(sender.retry_with(&[], name, ["1", "2"]), USER, "{name}");
         assert_eq!(sender.retry(&[(name, "1")], &[]), USER, "{name}");
-        assert_eq!(sender.retry(&[], &[(name, "1")]), None, "{name}");
+        assert_eq!(sender.retry(&[], &[(name, "1")]), USER, "{name}");
     }
     for name in ["x-device-id", "x-client-cert", "x-subject-dn", "x-remember"] {
         assert_eq!(sender.retry_with(&[], name, ["1", "2"]), None, "{name}");
@@ -91,7 +95,7 @@ fn stable_user_header_is_compared_with_any_scope_and_key() {
 
     // The user hash, which older instances compare too, has this header.
     let shared = Sender::with_key("order-1");
-    assert_eq!(shared.record(&[("x-member-id", "1")]).sender(), None);
+    assert!(shared.has_empty_hash(&[("x-member-id", "1")]));
     assert_eq!(shared.retry_with(&[], "x-subject-dn", ["1", "2"]), USER);
 }
 
@@ -128,13 +132,10 @@ fn credential_for_testing_can_be_renewed_only_by_another() {
         "Bearer dGVzdDph",
         "Basic YTpi",
     ] {
-        assert_eq!(
-            sender.record(&[("authorization", live)]).details,
-            None,
-            "{live}"
-        );
+        assert!(sender.has_empty_hash(&[("authorization", live)]), "{live}");
+        assert_eq!(retry([live, "Bearer sk_test_a"]), USER, "{live}");
     }
-    assert_eq!(sender.record(&[("x-mode", "test")]).details, None);
+    assert!(sender.has_empty_hash(&[("x-mode", "test")]));
 }
 
 #[test]
@@ -171,6 +172,7 @@ fn original_path_is_compared_and_never_makes_another_operation() {
         for name in ["x-forwarded-prefix", "x-envoy-original-path"] {
             assert_eq!(sender.retry_with(&[], name, ["/a", "/b"]), USER, "{name}");
             assert_eq!(sender.retry_with(&[], name, ["/a", "/a"]), None, "{name}");
+            assert_eq!(sender.retry(&[], &[(name, "/a")]), USER, "{name}");
 
             // The fingerprint ignores a trailing slash, and may ignore a query parameter.
             let same_path = ["/a/pay/?try=1", "/a/pay?try=2"];
@@ -179,7 +181,6 @@ fn original_path_is_compared_and_never_makes_another_operation() {
     }
 
     let (sender, prefix) = (Sender::without_key(), ("x-forwarded-prefix", "/a"));
-    assert_eq!(sender.retry(&[], &[prefix]), USER);
     assert_eq!(sender.retry(&[], &[prefix, ("x-state", "on")]), OPERATION);
 
     let exempting = Sender::without_key().exempting(prefix.0);
@@ -250,7 +251,7 @@ fn further_session_cookies_are_compared_for_a_shared_credential() {
         assert_eq!(retry(&shared, cookie), expected, "{cookie}");
         assert_eq!(retry(&Sender::with_key(UUID), cookie), None, "{cookie}");
     }
-    assert_eq!(shared.record(&[("cookie", "sid=1")]).sender(), None);
+    assert!(shared.has_empty_hash(&[("cookie", "sid=1")]));
 
     // In these cases, the record ID or the caller tag covers every cookie.
     let [mut listed, mut included] = ["order-1"; 2].map(Sender::with_key);
