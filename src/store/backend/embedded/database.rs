@@ -234,7 +234,7 @@ impl Database {
     pub(super) fn lacked_space(&self, error: &rusqlite::Error) -> bool {
         let is_full = match error.sqlite_error().map(|error| error.extended_code.get()) {
             Some(ffi::SQLITE_FULL) => true,
-            // SQLite has no code for `EDQUOT`, and its own `sqlite3_system_errno` reads `errno` too.
+            // SQLite has no code for `EDQUOT`. Its `sqlite3_system_errno` also reads `errno`.
             Some(ffi::SQLITE_IOERR_WRITE) => {
                 io::Error::last_os_error().kind() == io::ErrorKind::QuotaExceeded
             }
