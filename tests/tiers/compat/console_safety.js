@@ -294,6 +294,21 @@ run({
     await expectToFitPhone(page);
   },
 
+  async lostAuditLine(browser) {
+    const warning = "The audit log may lack this action.";
+    const page = await openQueue(browser, 40);
+    await page.route(VERDICT, async (route) => {
+      const answer = await (await route.fetch()).json();
+      await route.fulfill({ json: { ...answer, warnings: [warning] } });
+    });
+
+    await chooseInToolbar(page, "executed", "order-2", "order-3");
+    await confirmVerdict(page);
+
+    await waitForText(page, "Marked 2 records as executed");
+    assert.equal(await page.locator("#failures").getByText(warning).count(), 1);
+  },
+
   async deadStore(browser) {
     const page = await open(browser);
     await signIn(page);

@@ -176,3 +176,13 @@ fn dead_store_is_shown_in_shadow_mode_without_traffic() {
         wait_for_findings(&proxy, &[]);
     }
 }
+
+#[test]
+fn warning_about_the_audit_log_is_shown_once() {
+    let (upstream, redis) = (Upstream::payments(), RedisServer::start());
+    let proxy = proxy_with_forty_records(&upstream, &redis, 502);
+
+    browse("lostAuditLine", &proxy, "");
+
+    assert_eq!(list_all(&proxy, "state=unknown").len(), 38);
+}
