@@ -30,6 +30,7 @@ const CALL: &str = r#"
 call = json.loads(input())
 connection = http.client.HTTPConnection(call["address"], timeout=30)
 headers = {"Host": "api.test", "Authorization": "Bearer refreshed", "Idempotency-Key": call["key"]}
+headers["Accept"] = call["accept"]
 deadline = time.time() + call["seconds"]
 action, response = give_up(
     connection, call["method"], call["path"], headers, call["body"], deadline
@@ -67,6 +68,8 @@ struct Deployment {
     api: Upstream,
     /// Holds the responses to `/payments/slow`.
     latch: Latch,
+    /// The `Accept` of each cancellation.
+    accept: &'static str,
 }
 
 impl Deployment {
@@ -112,6 +115,7 @@ impl Deployment {
             proxy,
             api,
             latch,
+            accept: "*/*",
         }
     }
 
@@ -133,6 +137,7 @@ impl Deployment {
             "path": step.path,
             "key": step.key(),
             "body": BODY,
+            "accept": self.accept,
             "seconds": seconds,
         }));
         client
@@ -231,9 +236,12 @@ fn every_step_gets_its_result_or_a_true_cancelled_while_oncegate_restarts() {
 }
 
 #[test]
-fn settled_operation_is_decided_at_once_with_either_conflict_status() {
-    for conflict in [409, 504] {
-        let deployment = Deployment::start(conflict);
+fn settled_operation_is_decided_at_once_with_either_conflict_status_and_format() {
+    for (conflict, accept) in [(409, "*/*"), (504, "*/*"), (409, "text/xml")] {
+        let deployment = Deployment {
+            accept,
+            ..Deployment::start(conflict)
+        };
 
         for (path, header, action, status) in [
             ("/payments/large", "X-Note", "compensate", conflict),
