@@ -102,7 +102,7 @@ impl PendingLine {
     /// the global logger, such as the demo, has no log that could lack it.
     pub(crate) async fn may_be_lost(self) -> bool {
         match self.0 {
-            Some(receipt) => !receipt.is_written().await,
+            Some(receipt) => !receipt.wait_until_written().await,
             None => false,
         }
     }

@@ -134,7 +134,7 @@ pub(super) struct Receipt {
 impl Receipt {
     /// Returns whether the line is known to be written. Waits up to [`MAX_WAIT`], unless the log is
     /// stalled already.
-    pub(super) async fn is_written(mut self) -> bool {
+    pub(super) async fn wait_until_written(mut self) -> bool {
         let Queue {
             overdue, progress, ..
         } = &mut self.queue;
@@ -322,12 +322,12 @@ mod tests {
         let (mut reader, pipe) = io::pipe().unwrap();
         let (queue, _flush_guard) = start_writer(pipe);
         let log = || queue.make_writer().write_all(&[b'x'; 200]).unwrap();
-        assert!(queue.track(log).is_written().await);
+        assert!(queue.track(log).wait_until_written().await);
 
         while queue.dropped_lines() < QUEUE_CAPACITY {
             log();
         }
-        assert!(!queue.track(log).is_written().await);
+        assert!(!queue.track(log).wait_until_written().await);
 
         std::thread::spawn(move || io::copy(&mut reader, &mut io::sink()));
         let queued = queue.offered.load(SeqCst) - queue.dropped_lines();
@@ -337,6 +337,6 @@ mod tests {
             .await
             .unwrap();
 
-        assert!(queue.track(log).is_written().await);
+        assert!(queue.track(log).wait_until_written().await);
     }
 }
