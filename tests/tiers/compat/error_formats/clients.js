@@ -51,7 +51,9 @@ module.exports = {
   PocketBase: (url) => new PocketBase(url).collection("payments").create(PAYMENT),
 
   async Shopify(url) {
-    const { errors } = await createGraphQLClient({ url, headers: { Accept: "application/json" }, retries: 1 }).request(MUTATION);
+    const { errors } = await createGraphQLClient({ url, headers: { Accept: "application/json" }, retries: 1 }).request(
+      MUTATION,
+    );
     throwIfPresent(errors);
   },
 

@@ -15,7 +15,9 @@ const SOAP_RESULT = `<s:Envelope xmlns:s="http://schemas.xmlsoap.org/soap/envelo
   <s:Body><PayResponse><id>1</id></PayResponse></s:Body></s:Envelope>`;
 
 function success(client) {
-  const [type, body] = client.startsWith("soap") ? ["text/xml", SOAP_RESULT] : ["application/json", '{"data":{"pay":1}}'];
+  const [type, body] = client.startsWith("soap")
+    ? ["text/xml", SOAP_RESULT]
+    : ["application/json", '{"data":{"pay":1}}'];
   return { client, status: 200, headers: [["Content-Type", type]], body };
 }
 

@@ -50,7 +50,9 @@ fn lines_of(document: &Value) -> Vec<String> {
             Value::Object(_) => {
                 lines.extend(lines_of(value).iter().map(|line| format!("{name}.{line}")));
             }
-            _ => lines.push(format!("{name}: {}", value.as_u64().unwrap())),
+            Value::Null | Value::Bool(_) | Value::Number(_) | Value::Array(_) => {
+                lines.push(format!("{name}: {value}"))
+            }
         }
     }
     lines
