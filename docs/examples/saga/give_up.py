@@ -23,7 +23,9 @@ def give_up(connection, method, path, headers, body, deadline, key_header="Idemp
         key = cancellation.get(key_header.lower())
         if key is None:
             raise ValueError(f"the request has no {key_header} header; set key_header")
-        cancellation[key_header.lower()] = f"{key};cancel"
+        # Formatting bytes would give "b'…'", which is another key.
+        text = key.decode("latin-1") if isinstance(key, bytes) else key
+        cancellation[key_header.lower()] = f"{text};cancel"
 
     response, delay = None, 0.5
     while True:

@@ -31,6 +31,8 @@ call = json.loads(input())
 connection = http.client.HTTPConnection(call["address"], timeout=30)
 headers = {"Host": "api.test", "Authorization": "Bearer refreshed", "Idempotency-Key": call["key"]}
 headers["Accept"] = call["accept"]
+if call["path"].endswith("/key-in-bytes"):
+    headers["Idempotency-Key"] = call["key"].encode()
 deadline = time.time() + call["seconds"]
 action, response = give_up(
     connection, call["method"], call["path"], headers, call["body"], deadline
@@ -245,6 +247,7 @@ fn settled_operation_is_decided_at_once_with_either_conflict_status_and_format()
 
         for (path, header, action, status) in [
             ("/payments/large", "X-Note", "compensate", conflict),
+            ("/payments/key-in-bytes", "X-Note", "compensate", 201),
             ("/payments/declined", "X-Note", "escalate", 402),
             ("/payments/gone", "X-Note", "escalate", 410),
             ("/payments/failed", "X-Note", "escalate", 500),
