@@ -39,8 +39,9 @@ use super::{
     Mode, Policy, StatusClass,
     condition::{Condition, Test},
 };
-use crate::idempotency::message::{
-    ExtractError, FieldSource, Message, fields::Fields, xml::XmlPath,
+use crate::idempotency::{
+    message::{ExtractError, FieldSource, Message, fields::Fields, xml::XmlPath},
+    record::response::is_replayable,
 };
 
 /// The condition that holds for an HTML page that is also well-formed XML.
@@ -335,8 +336,12 @@ impl Policy {
             StatusClass::Store | StatusClass::Release => true,
             // A body in another format, such as a gateway's error page, is not the API's report.
             StatusClass::Unknown => self.unknown_if.iter().any(|condition| {
-                let lacks_body = condition.field.reads_body() && response.content.is_none();
-                lacks_body || response.test(condition) == Truth::True
+                let is_stored = if let FieldSource::Header(name) = &condition.field {
+                    is_replayable(name, &self.replay)
+                } else {
+                    response.content.is_some()
+                };
+                !is_stored || response.test(condition) == Truth::True
             }),
         }
     }
@@ -586,6 +591,7 @@ mod tests {
             ("json:/a", 502, Some("<html><hr></html>"), false),
             ("header:busy", 503, Some("{}"), true),
             ("header:absent", 503, None, false),
+            ("header:retry-after", 503, Some("{}"), true),
         ] {
             let status = StatusCode::from_u16(status).unwrap();
             let actual =

@@ -23,6 +23,7 @@ const REPORTED_FAILURE_IN_LOG: &str = "its response matched outcome.unknown_if";
 
 const BY_STATUS: &str = "";
 const BY_KEY: &str = "probe.match = { '/key' = '{key}' }";
+const DROPPING_THE_HEADER: &str = "replay.drop_headers = ['X-Error']";
 const BY_KEY_AND_STATE: &str = "probe.match = { '/key' = '{key}', '/status' = 'paid' }";
 
 fn builder(api: &Upstream, probe: &str) -> ProxyBuilder {
@@ -69,6 +70,7 @@ fn reported_failure_is_not_replayed_as_a_success() {
         (BY_KEY, 503, GZIP, gzip(DECLINED)),
         (BY_KEY, 503, failing, Vec::new()),
         (BY_KEY, 503, plain, too_large),
+        (DROPPING_THE_HEADER, 503, failing, Vec::new()),
     ] {
         let post = move |exchange: &mut Exchange| {
             exchange.execute();
