@@ -21,7 +21,7 @@ use oncegate_core::{
 use parking_lot::Mutex;
 
 use super::{
-    Proof, Subject, read_subject,
+    Failure, Proof, Subject, read_subject,
     verification::{INTERVAL, VerificationContext, has_same_probe},
 };
 use crate::{
@@ -160,9 +160,11 @@ impl ReleaseVerification {
             return;
         };
 
-        // Only "executed" is reported. "Not executed" is the expected result, and a failed probe is
-        // ignored because the upstream may simply have rejected the credentials again.
-        let Ok(Proof::Executed(_)) = context.probe(subject).await.outcome else {
+        // An operation in another state counts too, because it may be pending. "Not executed" is
+        // the expected result, and a failed probe is ignored because the upstream may simply have
+        // rejected the credentials again.
+        let outcome = context.probe(subject).await.outcome;
+        let (Ok(Proof::Executed(_)) | Err(Failure::OtherState(_))) = outcome else {
             return;
         };
 

@@ -83,6 +83,25 @@ fn condition_is_a_problem_until_it_is_moved() {
 }
 
 #[test]
+fn pending_operation_is_found_by_a_probe_that_tests_the_state() {
+    let api = Transfers::start();
+    let proxy = Proxy::builder(&api.upstream)
+        .defaults(&BY_STAMP.replace("'{stamp}' }", "'{stamp}', '/status' = 'paid' }"))
+        .start();
+    set_status(&api, 429);
+
+    let pending = transfer("k").body(r#"{"status": "pending"}"#);
+    proxy.send(&pending).assert_released(429);
+
+    wait_until_found(&proxy, 1);
+    assert_eq!(
+        failing_kinds(&route(&proxy, "_defaults")),
+        ["released-but-executed"]
+    );
+    assert_eq!(api.upstream.executions("k"), 1);
+}
+
+#[test]
 fn each_status_is_checked_and_no_other_check_is_displaced() {
     let api = Transfers::start();
     let proxy = builder(&api.upstream, "").start();
