@@ -320,7 +320,8 @@ pub(super) fn caller_changed(policy: &Policy, headers: &HeaderMap, key: ClientKe
     };
 
     let cause = format!(
-        "{subject} a different {credential}, user, session or original path, as a dry run, or with {other_headers}"
+        "{subject} a different {credential}, user, session, or original host or path, as a dry \
+         run, or with {other_headers}"
     );
     let remedy = "Check the result through the API, or retry as the original caller";
     not_executed(&cause, remedy, key)
