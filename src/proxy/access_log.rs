@@ -206,6 +206,14 @@ impl AccessLog {
         self.cause = Some(cause::NO_CALLER);
     }
 
+    /// Records that a drill has got a simulated error. That is neither an unknown outcome nor a
+    /// client's fault, so the report leaves it out.
+    pub(super) fn set_simulated(&mut self) {
+        self.problem = Some(ProblemType::CancelUnsupported);
+        self.cause = Some(cause::DRILL);
+        self.recent_answers = None;
+    }
+
     /// Returns whether the request counts as a recent answer. One that is passed through does so if
     /// it has a header from which any route reads its key, or if its hash lacks only a caller.
     pub(crate) fn is_counted(&self) -> bool {

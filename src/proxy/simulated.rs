@@ -5,7 +5,7 @@
 
 use http::{HeaderName, StatusCode};
 use oncegate_core::idempotency::{
-    Policy, RecordId, Rejection, UnknownReason, protocol::cancel::SimulatedError,
+    Policy, RecordId, Rejection, UnknownReason, policy::OnUnknown, protocol::cancel::SimulatedError,
 };
 
 use super::{
@@ -14,14 +14,11 @@ use super::{
     error,
     reply::{
         Reply,
-        problem::{Problem, cause, detail::ClientKey},
+        problem::{Problem, detail::ClientKey},
     },
     request::RequestContext,
 };
-use crate::{
-    answer::{IdempotencyStatus, ProblemType},
-    telemetry::timestamp,
-};
+use crate::{answer::IdempotencyStatus, telemetry::timestamp};
 
 /// The response header with the status that the simulated error would have.
 ///
@@ -39,11 +36,12 @@ pub(super) async fn reply(
     access: &mut AccessLog,
 ) -> Reply {
     let request = &context.inbound.parts;
-    let problem = match error {
-        SimulatedError::Timeout => {
+    let problem = match (error, &policy.unknown) {
+        // With `unknown = "retry"`, a retry is not refused. It executes, and can time out too.
+        (SimulatedError::Timeout, _) | (SimulatedError::Retry, OnUnknown::Retry) => {
             error::no_response(UnknownReason::UpstreamTimeout, &policy.unknown, key)
         }
-        SimulatedError::Retry => {
+        (SimulatedError::Retry, OnUnknown::Hold | OnUnknown::Probe(_)) => {
             let since = Some(timestamp::now());
             let rejection = Rejection::OutcomeUnknown { since };
             Problem::rejection(&rejection, policy, &request.headers, key)
@@ -55,9 +53,7 @@ pub(super) async fn reply(
     *response.status_mut() = StatusCode::BAD_REQUEST;
     response.headers_mut().insert(SIMULATED_STATUS, status);
 
-    // Logs and metrics must not report an unknown outcome.
-    access.set_problem(&Problem::new(ProblemType::CancelUnsupported, "").with_cause(cause::DRILL));
-
+    access.set_simulated();
     discard_upload(request, upload, UnreadBody::Drain, response.headers_mut()).await;
     Reply {
         response,

@@ -204,9 +204,10 @@ impl History {
                 name: "not-simulated",
                 findings: self.failed_simulations.clone(),
                 causes: "the target runs an older oncegate; a hop drops the header \
-                         Idempotency-Cancel, or replaces the target's 400",
+                         Idempotency-Cancel, replaces the target's 400, or limits the rate of \
+                         requests",
                 next_step: "use the same release for the drill and its target, and let the hops \
-                            pass that header and that response",
+                            pass that header, that response, and two requests in quick succession",
             },
             Failure {
                 name: "no-record",

@@ -713,6 +713,25 @@ fn simulated_errors_are_those_that_the_target_sends() {
 }
 
 #[test]
+fn route_that_executes_retries_simulates_another_timeout_and_reports_nothing() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream)
+        .defaults("unknown = 'retry'")
+        .start();
+    let mut drill = Drill::start_unknown(proxy.address());
+
+    for _ in 0..10 {
+        let response = Req::pay("k").send(&drill.address);
+        response.assert_problem(504, "outcome-unknown", "unknown");
+    }
+
+    drill.end_command(1).expect_failures(&[]);
+    let report = proxy.report(&[]).stdout;
+    assert!(!report.contains("simulated"), "{report}");
+    assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
 fn stranger_who_asks_for_a_simulated_error_gets_400_and_leaves_no_record() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
