@@ -17,7 +17,7 @@ END
 }
 
 # executions AMOUNT
-executions() { grep -c "\"amount\": $1}" "$folder/ledger/payments.jsonl" || true; }
+executions() { grep -c "\"amount\": $1," "$folder/ledger/payments.jsonl" || true; }
 
 # start_slow_payment KEY AMOUNT [SECONDS]: sends a payment whose response the API delays by SECONDS, and returns once
 # the payment is in the ledger.
