@@ -9,10 +9,7 @@ use std::sync::Arc;
 use axum::{Extension, extract::State};
 use oncegate_core::idempotency::protocol::operator::{self, Lookup, OperatorAction, Seen};
 
-use super::{
-    change::Change,
-    resolve_release::{state_label, to_lookup},
-};
+use super::{change::Change, resolve_release::to_lookup};
 use crate::{
     admin::{
         Admin,
@@ -56,10 +53,7 @@ pub(super) async fn compare(
         Err(StoreError::Corrupt(_)) => Lookup::Unreadable,
         Err(error) => return Err(audit.failed("store error").annotate(error).await),
     };
-    audit.before = state_label(current);
-    if let Lookup::Record(stored) = current {
-        audit.route = Some(&*stored.record.route.0);
-    }
+    audit.set_record(current);
 
     let already_applied = operator::is_applied(&resolution, attempt, current);
     let line = if already_applied {

@@ -82,10 +82,7 @@ impl Change {
             Err(StoreError::Corrupt(_)) => Lookup::Unreadable,
             Err(error) => return Err(audit.failed("store error").annotate(error).await),
         };
-        audit.before = state_label(current);
-        if let Lookup::Record(stored) = current {
-            audit.route = Some(&*stored.record.route.0);
-        }
+        audit.set_record(current);
 
         // If the change completes the record, this token replaces the claim token. The former
         // holder can then no longer overwrite the record, and `check_applied` can recognize it.
@@ -253,7 +250,17 @@ fn random_operator_token() -> Result<ClaimToken, ApiError> {
     Ok(ClaimToken::for_resolver(Resolver::Operator, random))
 }
 
-pub(super) fn state_label(current: Lookup<'_>) -> &'static str {
+impl<'a> AuditEntry<'a> {
+    /// Adds the state and the route of the record that the action has read.
+    pub(super) fn set_record(&mut self, current: Lookup<'a>) {
+        self.before = state_label(current);
+        if let Lookup::Record(stored) = current {
+            self.route = Some(&*stored.record.route.0);
+        }
+    }
+}
+
+fn state_label(current: Lookup<'_>) -> &'static str {
     match current {
         Lookup::NotFound => "free",
         Lookup::Unreadable => "unreadable",
