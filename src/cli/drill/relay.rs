@@ -218,11 +218,15 @@ impl Relay {
 
         let simulated = self.simulate(error, request, address).await;
         self.sent_unknown.cancel();
-        Ok(simulated.unwrap_or_else(|answer| {
-            let reason = format!("the target has not simulated an error: {answer}");
-            self.history.lock().add_failed_simulation(answer);
-            refuse(StatusCode::BAD_GATEWAY, &reason)
-        }))
+
+        match simulated {
+            Ok(response) => Ok(response),
+            Err(answer) => {
+                let reason = format!("the target has not simulated an error: {answer}");
+                self.history.lock().add_failed_simulation(answer);
+                Ok(refuse(StatusCode::BAD_GATEWAY, &reason))
+            }
+        }
     }
 
     /// Asks the target for the `error` that it would send in answer to `request`.
@@ -243,10 +247,14 @@ impl Relay {
         let Ok(mut response) = self.forward(request, address).await else {
             return Err(ObservedResponse::missing().text);
         };
-        let status = response.headers_mut().remove(SIMULATED_STATUS);
-        let status = status.and_then(|value| StatusCode::from_bytes(value.as_bytes()).ok());
 
-        *response.status_mut() = status.ok_or_else(|| ObservedResponse::of(&response).text)?;
+        let header = response.headers_mut().remove(SIMULATED_STATUS);
+        let status = header.and_then(|value| StatusCode::from_bytes(value.as_bytes()).ok());
+        let Some(status) = status else {
+            return Err(ObservedResponse::of(&response).text);
+        };
+
+        *response.status_mut() = status;
         let unknown = HeaderValue::from_static("unknown");
         response.headers_mut().insert(STATUS_HEADER, unknown);
         Ok(response)

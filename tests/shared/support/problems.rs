@@ -35,7 +35,10 @@ impl<'a> Problems<'a> {
         problems.add_those_of_a_slow_api();
         problems.add_those_of_an_outage();
 
-        let types = (problems.all.iter()).map(|problem| problem.document.problem_type());
+        let types = problems
+            .all
+            .iter()
+            .map(|problem| problem.document.problem_type());
         let documented = table_column("docs/reference/http.md", "Problem types", 1);
         assert_eq!(BTreeSet::from_iter(types), documented);
         problems

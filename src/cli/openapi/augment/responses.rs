@@ -113,7 +113,9 @@ impl OperationEditor<'_> {
         let declared = &self.operation.value["responses"];
         let range = format!("{}XX", status / 100);
         let Some(overridden) = declared.get(range).or_else(|| declared.get("default")) else {
-            let content: Map<_, _> = (problem.media_types.iter())
+            let content: Map<_, _> = problem
+                .media_types
+                .iter()
                 .map(|&name| (name.to_owned(), json!({ "schema": problem.schema })))
                 .collect();
             return Ok(json!({ "description": description, "content": content }));
