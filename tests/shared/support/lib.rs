@@ -15,6 +15,7 @@ pub mod backend;
 pub mod bystander;
 pub mod cancel;
 pub mod client;
+pub mod comparison;
 pub mod disconnect;
 pub mod disk;
 pub mod doctor;
