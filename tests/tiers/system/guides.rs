@@ -7,7 +7,7 @@ mod protocols;
 mod stores;
 mod terminal;
 
-use self::terminal::{EXAMPLE_API, Terminal};
+use self::terminal::Terminal;
 use crate::support::page::{Page, enforcing_starter};
 
 fn after_tutorial() -> Terminal {
@@ -21,9 +21,24 @@ fn after_tutorial() -> Terminal {
 #[test]
 fn quick_start_prints_the_documented_output() {
     let mut terminal = Terminal::open();
-    terminal.serve("api", EXAMPLE_API);
+    terminal.serve("api", "python3 ~/src/oncegate/docker/legacy_api.py");
 
     terminal.run("python3 ~/src/oncegate/tests/tiers/system/quick_start.py");
+
+    terminal.expect_payments(1);
+}
+
+#[test]
+fn example_api_fails_on_request() {
+    let mut terminal = Terminal::with_own_api();
+    terminal.follow(
+        &Page::guide("example-api")
+            .without("Start the API")
+            .without("Cause a failure"),
+    );
+
+    terminal.cause("An unknown outcome");
+    terminal.cause("A stored error");
 
     terminal.expect_payments(1);
 }

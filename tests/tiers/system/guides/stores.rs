@@ -12,12 +12,6 @@ use crate::support::{
 const EXECUTED: &str = "Idempotency-Status: executed";
 const REPLAYED: &str = "Idempotency-Status: replayed";
 
-fn terminal_with_redis() -> Terminal {
-    let mut terminal = Terminal::open();
-    terminal.install(&["redis-server", "redis-cli"]);
-    terminal
-}
-
 /// Starts a server in `server_dir`, to which PostgreSQL's programs log in as an administrator.
 /// As on a managed service, that role is not a superuser.
 fn terminal_with_postgres(server_dir: &TempDir) -> Terminal {
@@ -97,9 +91,15 @@ fn embedded_store_is_backed_up_and_restored() {
 
 #[test]
 fn redis_is_set_up_backed_up_and_restored() {
-    let mut terminal = terminal_with_redis();
+    let mut terminal = Terminal::with_own_oncegate();
+    terminal.install(&["redis-server", "redis-cli"]);
 
     terminal.follow(&Page::guide("redis"));
+
+    terminal.run(r#"kill -9 "$(cat ~/redis-data/redis.pid)""#);
+    terminal.expect("pay_at 8080", "HTTP/1.1 503 Service Unavailable");
+    terminal.start("redis");
+    terminal.wait_for("pay_at 8080", REPLAYED);
     terminal.expect_payments(1);
 
     terminal.stop("second");

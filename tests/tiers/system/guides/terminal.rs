@@ -14,7 +14,7 @@ use tempfile::TempDir;
 
 use crate::support::{
     http1::DEADLINE,
-    page::{Block, CONFIG_FILE, Page, Step, apply_diff, enforcing},
+    page::{Block, CONFIG_FILE, Page, Step, apply_diff},
     panics::assert_no_panic,
     proxy::{as_current_user, as_root, binary},
     repo::repo_root,
@@ -22,8 +22,6 @@ use crate::support::{
 
 /// Ends the output of each command, and is followed by its exit code and the working directory.
 const PROMPT: &str = "prompt of the test:";
-
-pub(super) const EXAMPLE_API: &str = "python3 ~/src/oncegate/docker/legacy_api.py";
 
 /// A dash session with a new home directory, where the repository is `~/src/oncegate`.
 ///
@@ -37,16 +35,27 @@ pub(super) struct Terminal {
 }
 
 impl Terminal {
-    /// Stands for a reader's own system: `oncegate` enforces the starter file in front of `api`,
-    /// and has no records yet. The terminal is in the folder of that file.
+    /// Follows the page of the example API, which stands for a reader's own system: `oncegate`
+    /// enforces the starter file in front of `api`, and has no records yet. The terminal is in the
+    /// folder of that file.
     pub(super) fn with_own_oncegate() -> Self {
         let mut terminal = Self::open();
-        terminal.run("oncegate init ~/own && cd ~/own");
-        terminal.write(CONFIG_FILE, &enforcing(&terminal.file(CONFIG_FILE)));
-
-        terminal.serve("api", EXAMPLE_API);
-        terminal.serve("oncegate", "cd ~/own && oncegate run");
+        terminal.follow(&Page::guide("example-api").without("Cause a failure"));
         terminal
+    }
+
+    /// Starts only `api`, for a guide that creates its own configuration.
+    pub(super) fn with_own_api() -> Self {
+        let mut terminal = Self::open();
+        terminal.follow(&Page::guide("example-api").section("Start the API"));
+        terminal
+    }
+
+    /// Causes the example API's failure with the heading `title`, and defines its function `pay`.
+    pub(super) fn cause(&mut self, title: &str) {
+        let failures = Page::guide("example-api").section("Cause a failure");
+        self.follow_block(&failures.blocks().next().unwrap());
+        self.follow(&failures.section(title));
     }
 
     /// Opens a terminal in the home directory, with no variables and nothing running.
@@ -100,6 +109,10 @@ impl Terminal {
             ("sh", None) => self.expect(&format!("set -e\n{}", block.text), ""),
             ("sh", Some(label)) if let Some(name) = label.strip_prefix("server=") => {
                 self.serve(name, block.text);
+            }
+            ("sh", Some(label)) if let Some(name) = label.strip_prefix("server-here=") => {
+                let folder = self.working_dir.display();
+                self.serve(name, &format!("cd '{folder}'\n{}", block.text));
             }
             ("console", None) => self.follow_transcript(block.text, Duration::ZERO),
             ("console", Some("eventually")) => self.follow_transcript(block.text, DEADLINE),
