@@ -29,21 +29,6 @@ fn quick_start_prints_the_documented_output() {
 }
 
 #[test]
-fn example_api_fails_on_request() {
-    let mut terminal = Terminal::with_own_api();
-    terminal.follow(
-        &Page::guide("example-api")
-            .without("Start the API")
-            .without("Cause a failure"),
-    );
-
-    terminal.cause("An unknown outcome");
-    terminal.cause("A stored error");
-
-    terminal.expect_payments(1);
-}
-
-#[test]
 fn git_ignores_the_secrets_and_the_store_of_a_running_starter() {
     let mut terminal = Terminal::with_own_oncegate();
     terminal.install(&["git"]);

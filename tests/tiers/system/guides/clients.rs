@@ -8,11 +8,20 @@ use crate::support::{
     page::{CONFIG_FILE, Page},
 };
 
-/// Follows a guide that sets up its own example, and must make `payments` payments.
+/// The line of the guide about callers in which a reader puts their own tokens.
+const TOKENS: &str = "ALICE=alice ALICE_AGAIN=alice-refreshed BOB=bob";
+
+/// Follows a guide that must make `payments` payments.
 fn follow(page: &Page, payments: usize) {
-    let mut terminal = Terminal::open();
+    let mut terminal = Terminal::with_own_oncegate();
     terminal.follow(page);
     terminal.expect_payments(payments);
+}
+
+fn terminal_with_jwts() -> Terminal {
+    let mut terminal = Terminal::with_own_oncegate();
+    terminal.follow(&Page::guide("example-api").section("Sign JWTs"));
+    terminal
 }
 
 /// Returns the guide about callers with only one of its alternatives.
@@ -31,12 +40,17 @@ fn scope_guide(choice: &str) -> Page {
 
 #[test]
 fn api_keys_identify_callers() {
-    follow(&scope_guide("API keys"), 2);
+    follow(
+        &scope_guide("API keys").replace("alice-refreshed", "alice"),
+        2,
+    );
 }
 
 #[test]
 fn jwts_identify_callers() {
-    follow(&scope_guide("JWTs"), 2);
+    let mut terminal = terminal_with_jwts();
+    terminal.follow(&scope_guide("JWTs").replace(TOKENS, ""));
+    terminal.expect_payments(2);
 }
 
 #[test]
@@ -51,8 +65,10 @@ fn globally_unique_keys_pay_once_after_a_new_login() {
 
 #[test]
 fn response_says_why_a_jwt_was_refused() {
-    let page = scope_guide("JWTs").replace("idp.example", "other.example");
-    let mut terminal = Terminal::open();
+    let page = scope_guide("JWTs")
+        .replace("idp.example", "other.example")
+        .replace(TOKENS, "");
+    let mut terminal = terminal_with_jwts();
 
     terminal.follow(&page.replace("```console", "```console fragment"));
 
@@ -87,10 +103,10 @@ fn press_pay(arguments: &str) -> String {
 fn checkout_page_pays_once_in_chromium() {
     let page = Page::guide("write-a-client");
     let check = page.section("Check that it works");
-    let [drill, verdict, _] = &check.blocks().collect::<Vec<_>>()[..] else {
-        panic!("the check should have three blocks");
+    let [drill, verdict] = &check.blocks().collect::<Vec<_>>()[..] else {
+        panic!("the check should have two blocks");
     };
-    let mut terminal = Terminal::open();
+    let mut terminal = Terminal::with_own_oncegate();
 
     terminal.follow(&page.without("Check that it works"));
     terminal.expect(&press_pay("2"), "201 executed …\n201 replayed …");
@@ -112,13 +128,25 @@ fn without_keys_example() -> Page {
     Page::guide("without-keys").without(ALREADY_ENFORCING)
 }
 
+/// Follows `page` of `without-keys.md`, with the example API's retries as the traffic of its trial.
+fn follow_with_trial(page: &Page) -> Terminal {
+    let (setup, trial) = page.text.split_once("\n## 3. ").unwrap();
+    let mut terminal = Terminal::with_own_api();
+
+    terminal.follow(&page.replace(trial, ""));
+    terminal.cause("Retries without a key");
+    terminal.follow(&page.replace(setup, ""));
+    terminal
+}
+
 #[test]
 fn client_without_a_key_orders_once_after_the_trial() {
     let page = without_keys_example();
 
-    // The trial makes three payments, and the check two.
-    follow(&page, 5);
-    follow(&page.without("Choose what happens after an error"), 5);
+    for page in [page.without("Choose what happens after an error"), page] {
+        // The trial makes three payments, and the check two.
+        follow_with_trial(&page).expect_payments(5);
+    }
 }
 
 #[test]
@@ -128,8 +156,7 @@ fn order_without_a_key_is_refused_after_a_crash_until_its_record_is_released() {
     let [list, release] = &after_crash.blocks().collect::<Vec<_>>()[..] else {
         panic!("the section should have two blocks");
     };
-    let mut terminal = Terminal::open();
-    terminal.follow(&page);
+    let mut terminal = follow_with_trial(&page);
 
     // The order's ID adds the member with which the example API drops its response.
     let order = r#"order alice 'A-3", "drop_response": "yes'"#;
@@ -347,8 +374,7 @@ fn guests_do_not_share_an_added_form() {
 #[test]
 fn clients_with_keys_stay_protected_while_a_form_is_added() {
     let page = Page::guide("html-forms").replace("pay_3", "pay_…");
-    let mut terminal = Terminal::open();
-    terminal.follow(&Page::guide("webhooks").section("Set up an example"));
+    let mut terminal = Terminal::with_own_oncegate();
 
     add_form_route(&mut terminal, "/checkout/preview/");
     reload(&mut terminal);
@@ -371,10 +397,23 @@ fn cancellation_blocks_only_the_delayed_payment() {
 
 #[test]
 fn drills_pass_the_correct_client_and_fail_the_faulty_job() {
-    follow(&Page::guide("test-your-setup"), 4);
+    let guide = Page::guide("test-your-setup");
+    let mut terminal = Terminal::with_own_oncegate();
+    terminal.follow(&guide);
+    terminal.expect_payments(3);
+
+    let failure = guide.blocks().find(|block| block.language == "text");
+    terminal.expect(
+        "oncegate drill --target http://127.0.0.1:8080 --fault unknown --operations 1 \
+         -- sh -c 'sh purchase || sh purchase'",
+        failure.unwrap().text,
+    );
+    terminal.expect_payments(5);
 }
 
 #[test]
 fn retried_job_pays_the_vendor_once() {
-    follow(&Page::guide("vendor-apis"), 1);
+    let mut terminal = Terminal::open();
+    terminal.follow(&Page::guide("vendor-apis"));
+    terminal.expect_payments(1);
 }

@@ -1,6 +1,6 @@
 //! The guides about deploying oncegate. The packages and kubernetes tiers follow their own guides.
 
-use super::terminal::Terminal;
+use super::terminal::{Terminal, example_setup};
 use crate::support::page::Page;
 
 #[test]
@@ -16,15 +16,19 @@ fn load_balancer_reaches_both_ports() {
 #[test]
 fn route_goes_from_shadow_mode_to_enforcing() {
     let mut terminal = Terminal::open();
+    terminal.follow(&example_setup().replace(r#"+mode = "enforce""#, r#"+mode = "shadow""#));
+    terminal.cause("Duplicates in shadow mode");
+
     terminal.follow(&Page::guide("shadow-rollout"));
-    // The guide makes three payments in shadow mode, and one after enforcing.
+
+    // There are three payments in shadow mode, and one after enforcing.
     terminal.expect_payments(4);
 }
 
 #[test]
 fn payment_is_replayed_over_https_and_with_a_client_certificate() {
     let guide = Page::guide("tls");
-    let mut terminal = Terminal::open();
+    let mut terminal = Terminal::with_own_oncegate();
 
     terminal.follow(&guide);
     terminal.expect_payments(1);

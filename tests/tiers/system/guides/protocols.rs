@@ -12,42 +12,75 @@ use crate::support::{
     upstream::{Script, Upstream},
 };
 
-/// The guides that add a route, and how many payments each makes.
-const GUIDES: [(&str, usize); 4] = [
-    ("webhooks", 2),
-    ("graphql", 1),
-    ("json-rpc", 1),
-    ("soap", 1),
-];
+/// The guides that add a route for a protocol. Each makes one payment.
+const GUIDES: [&str; 3] = ["graphql", "json-rpc", "soap"];
+
+fn steps_of(guide: &str) -> Page {
+    const SETUP: &str = "Set up an example";
+
+    let page = Page::guide(guide);
+    if page.text.contains(SETUP) {
+        return page.without(SETUP);
+    }
+    page
+}
 
 const EARLIER_PAYMENT: &str = r#"curl -si http://127.0.0.1:8080/api/payments \
     -H 'Authorization: Bearer alice' -H 'Idempotency-Key: earlier' -d '{"amount": 1}'"#;
 
 #[test]
-fn each_guide_sets_up_its_own_example() {
-    for (guide, payments) in GUIDES {
-        let mut terminal = Terminal::open();
-        terminal.follow(&Page::guide(guide));
-        terminal.expect_payments(payments);
+fn each_route_is_added_without_losing_earlier_records() {
+    for guide in GUIDES {
+        let mut terminal = Terminal::with_own_oncegate();
+        terminal.expect(EARLIER_PAYMENT, "Idempotency-Status: executed");
+
+        terminal.follow(&steps_of(guide));
+
+        terminal.expect(EARLIER_PAYMENT, "Idempotency-Status: replayed");
+        terminal.expect_payments(2);
     }
 }
 
 #[test]
-fn routes_can_be_added_to_an_oncegate_that_has_records() {
-    const SETUP: &str = "Set up an example";
+fn routes_of_all_protocols_fit_in_one_file() {
+    let mut terminal = Terminal::with_own_oncegate();
+    terminal.follow(&Page::guide("webhooks").section("Add a route"));
 
-    let mut terminal = Terminal::open();
-    terminal.follow(&Page::guide("webhooks").section(SETUP));
-    terminal.expect(EARLIER_PAYMENT, "Idempotency-Status: executed");
-    let mut total = 1;
-
-    for (guide, payments) in GUIDES {
-        terminal.follow(&Page::guide(guide).without(SETUP));
-        terminal.expect(EARLIER_PAYMENT, "Idempotency-Status: replayed");
-
-        total += payments;
-        terminal.expect_payments(total);
+    for (earlier, guide) in GUIDES.into_iter().enumerate() {
+        terminal.follow(&steps_of(guide));
+        terminal.expect_payments(earlier + 1);
     }
+}
+
+#[test]
+fn webhook_runs_once_unless_it_is_released() {
+    let guide = Page::guide("webhooks");
+    let check = guide.section("Check that it works");
+    let [forgery, report] = &check.blocks().collect::<Vec<_>>()[..] else {
+        panic!("the check should have two blocks");
+    };
+    let mut terminal = Terminal::with_own_oncegate();
+    terminal.expect(EARLIER_PAYMENT, "Idempotency-Status: executed");
+
+    terminal.follow(&guide.section("Add a route"));
+    terminal.follow_block(forgery);
+    terminal.cause("A redelivered webhook");
+    terminal.follow_block(report);
+    terminal.expect(EARLIER_PAYMENT, "Idempotency-Status: replayed");
+    terminal.expect_payments(2);
+
+    // The example API loses events while this file exists.
+    terminal.expect("touch broken; deliver evt_2", "HTTP/1.1 202 Accepted");
+    terminal.expect("rm broken; deliver evt_2", "Idempotency-Status: replayed");
+    terminal.expect_payments(2);
+
+    terminal.follow(
+        &guide
+            .section("Handle an event again")
+            .replace("evt_1", "evt_2"),
+    );
+    terminal.expect("deliver evt_2", "Idempotency-Status: executed");
+    terminal.expect_payments(3);
 }
 
 #[test]
@@ -63,7 +96,7 @@ fn new_key_source_keeps_earlier_records() {
 
 #[test]
 fn form_orders_once_after_its_trial() {
-    let mut terminal = Terminal::open();
+    let mut terminal = Terminal::with_own_api();
     terminal.follow(&Page::guide("html-forms").without("Protect for a minute"));
     terminal.expect_payments(3);
 

@@ -12,10 +12,17 @@ use crate::support::{
 const EXECUTED: &str = "Idempotency-Status: executed";
 const REPLAYED: &str = "Idempotency-Status: replayed";
 
+/// The function `pay` retries the payment.
+fn terminal_after_a_payment() -> Terminal {
+    let mut terminal = Terminal::with_own_oncegate();
+    terminal.follow(&Page::guide("migrate").section("Make a test payment"));
+    terminal
+}
+
 /// Starts a server in `server_dir`, to which PostgreSQL's programs log in as an administrator.
 /// As on a managed service, that role is not a superuser.
 fn terminal_with_postgres(server_dir: &TempDir) -> Terminal {
-    let mut terminal = Terminal::open();
+    let mut terminal = Terminal::with_own_oncegate();
     terminal.install(&["setpriv"]);
     for name in ["psql", "createdb", "pg_dump", "pg_restore"] {
         terminal.install(&[postgres::program(name).to_str().unwrap()]);
@@ -38,7 +45,7 @@ fn terminal_with_postgres(server_dir: &TempDir) -> Terminal {
     terminal
 }
 
-/// Follows the backup guide after its first step, given the titles of one store's two sections.
+/// Follows the backup guide, given the titles of one store's two sections.
 ///
 /// The function `pay` must have made the only payment so far.
 fn back_up_and_restore(terminal: &mut Terminal, backup_title: &str, restore_title: &str) {
@@ -56,6 +63,7 @@ fn back_up_and_restore(terminal: &mut Terminal, backup_title: &str, restore_titl
         terminal.follow(&restore);
         terminal.follow(&page.section("Start on the restored store"));
         terminal.follow(&page.section("Check that it works"));
+        terminal.expect("pay", REPLAYED);
 
         // The guide warns of this duplicate, which also shows that the old store is out of use.
         terminal.expect(&later_payment, EXECUTED);
@@ -81,9 +89,7 @@ fn wait_for_a_new_date(terminal: &mut Terminal) {
 
 #[test]
 fn embedded_store_is_backed_up_and_restored() {
-    let mut terminal = Terminal::open();
-
-    terminal.follow(&Page::guide("backup").section("Set up an example"));
+    let mut terminal = terminal_after_a_payment();
 
     back_up_and_restore(&mut terminal, "Embedded store", "Restore the file");
     terminal.expect("ls replaced-*/oncegate.db | wc -l", "2");
@@ -270,9 +276,20 @@ fn replica_and_sentinel_reconnect_after_a_password_rotation() {
 
 #[test]
 fn configuration_guide_changes_no_existing_record() {
-    let mut terminal = Terminal::open();
+    let guide = Page::guide("configuration-changes");
+    let mut terminal = terminal_after_a_payment();
 
-    terminal.follow(&Page::guide("configuration-changes"));
+    terminal.follow(&guide);
+
+    let config = terminal.file(CONFIG_FILE);
+    let new_scope = "scope = ['header:Private-Token']\nretention =";
+    let refusal = guide.blocks().find(|block| block.language == "text");
+    terminal.write(CONFIG_FILE, &config.replace("retention =", new_scope));
+    terminal.expect("oncegate reload", refusal.unwrap().text);
+
+    terminal.write(CONFIG_FILE, &config);
+    terminal.follow(&guide.section("Check that it works"));
+    terminal.expect("pay", REPLAYED);
 
     terminal.expect(
         "oncegate keys show --format json $(oncegate keys list | awk '/completed/ { print $1 }')",

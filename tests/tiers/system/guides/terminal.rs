@@ -23,6 +23,13 @@ use crate::support::{
 /// Ends the output of each command, and is followed by its exit code and the working directory.
 const PROMPT: &str = "prompt of the test:";
 
+/// Returns the numbered steps of the page about the example API.
+pub(super) fn example_setup() -> Page {
+    Page::guide("example-api")
+        .without("Cause a failure")
+        .without("Sign JWTs")
+}
+
 /// A dash session with a new home directory, where the repository is `~/src/oncegate`.
 ///
 /// It has its own network namespace, so the printed ports are free, and its own PID namespace, so
@@ -40,14 +47,14 @@ impl Terminal {
     /// folder of that file.
     pub(super) fn with_own_oncegate() -> Self {
         let mut terminal = Self::open();
-        terminal.follow(&Page::guide("example-api").without("Cause a failure"));
+        terminal.follow(&example_setup());
         terminal
     }
 
     /// Starts only `api`, for a guide that creates its own configuration.
     pub(super) fn with_own_api() -> Self {
         let mut terminal = Self::open();
-        terminal.follow(&Page::guide("example-api").section("Start the API"));
+        terminal.follow(&example_setup().section("Start the API"));
         terminal
     }
 
@@ -127,9 +134,7 @@ impl Terminal {
             ["start", name] => self.start(name),
             ["stop", name] => self.stop(name),
             ["restart", name] => self.restart(name),
-            ["restart", name, "without", "waiting"] => {
-                self.run(&format!("stop_server {name}; start_server {name}"));
-            }
+            ["restart", name, "without", "waiting"] => self.restart_without_waiting(name),
             _ => panic!("unknown step: {comment}"),
         }
     }
@@ -155,6 +160,10 @@ impl Terminal {
     pub(super) fn restart(&mut self, name: &str) {
         self.stop(name);
         self.start(name);
+    }
+
+    pub(super) fn restart_without_waiting(&mut self, name: &str) {
+        self.run(&format!("stop_server {name}; start_server {name}"));
     }
 
     fn follow_transcript(&mut self, transcript: &str, timeout: Duration) {
