@@ -8,6 +8,8 @@ import shutil
 from common import HERE, ROOT, expect, replace_once
 from guide import apply_diff, blocks
 
+BLOCK = ROOT / "docker/kubernetes/example/oncegate.yaml"
+
 
 class Team:
     """A subclass names its files: `deployment`, `service`, `probes`, and `block`, which has the store's address."""
@@ -101,7 +103,7 @@ class KustomizeTeam(Team):
         self.write(self.kustomization, "resources: [api.yaml]\n")
 
     def add_block(self):
-        [block] = blocks("3. Add", "yaml")
+        block = BLOCK.read_text()
         self.write(self.block, block.replace("metadata:\n", "metadata:\n  namespace: shop\n"))
 
         replace_once(self.block, "Seconds: 67", f"Seconds: {90 + 37}")
@@ -144,7 +146,7 @@ class HelmTeam(Team):
         return json.loads(self.shell("helm status legacy-api --output json"))["version"]
 
     def add_block(self):
-        [block] = blocks("3. Add", "yaml")
+        block = BLOCK.read_text()
         parts = r"( +terminationGrace.*?\n).*?( +lifecycle:.*?)( +- name: oncegate\n.*?) +volumes:"
         grace_period, lifecycle, container = re.search(parts, block, re.DOTALL).groups()
 

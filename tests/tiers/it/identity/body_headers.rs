@@ -95,8 +95,8 @@ fn each_user_gets_their_own_replay_after_a_new_login() {
 }
 
 #[test]
-fn lookup_in_the_guide_gives_a_replay_after_a_new_login() {
-    let section = Page::guide("caller-scope").section("Credentials in the body");
+fn lookup_in_the_reference_gives_a_replay_after_a_new_login() {
+    let section = Page::read("docs/reference/body-credentials.md").section("stands for a header");
     let printed = section.blocks().next().unwrap().text;
     let upstream = payments();
     let proxy = Proxy::builder(&upstream).defaults(printed).start();

@@ -63,9 +63,9 @@ fn each_secret_has_its_own_keys() {
 }
 
 #[test]
-fn scope_in_the_guide_pays_once_after_a_new_login() {
-    let section = Page::guide("caller-scope").section("Credentials in the body");
-    let printed = section.blocks().nth(1).unwrap().text;
+fn scope_in_the_reference_pays_once_after_a_new_login() {
+    let section = Page::read("docs/reference/body-credentials.md").section("A field in `scope`");
+    let printed = section.blocks().next().unwrap().text;
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).defaults(printed).start();
     let pay = |token| proxy.send(&post(FORM, &format!("amount=1&wstoken={token}")).key("k1"));

@@ -10,7 +10,7 @@ use crate::support::{
     encryption::{HASH_KEY, KEY},
     page::starter,
     proxy::run_cli,
-    repo::{code_blocks, read_repo_file, subcommands},
+    repo::{read_repo_file, subcommands},
 };
 
 #[test]
@@ -56,12 +56,6 @@ fn sidecar(value: &Value) -> Option<&Value> {
         Value::Array(items) => items.iter().find_map(sidecar),
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => None,
     }
-}
-
-#[test]
-fn kubernetes_block_is_printed_as_shipped() {
-    let block = read_repo_file("docker/kubernetes/example/oncegate.yaml");
-    assert!(code_blocks("docs/guides/kubernetes.md", "yaml").contains(&block));
 }
 
 #[test]

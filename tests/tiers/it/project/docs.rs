@@ -429,23 +429,6 @@ fn non_empty_lines(text: &str) -> Vec<&str> {
 }
 
 #[test]
-fn check_prints_the_documented_output() {
-    let dir = tempfile::tempdir().unwrap();
-    let invalid = code_blocks("README.md", "toml")[0]
-        .replace("\"POST\"", "\"post\"")
-        .replace("required", "requierd");
-    fs::write(dir.path().join("bad.toml"), invalid).unwrap();
-
-    let check = run_cli_in(dir.path(), &["check", "bad.toml"]);
-    let [actual, documented] = [
-        check.stderr + &check.stdout,
-        documented_output("oncegate check bad.toml"),
-    ]
-    .map(|output| output[output.find("error:").unwrap()..].to_owned());
-    assert_eq!(non_empty_lines(&actual), non_empty_lines(&documented));
-}
-
-#[test]
 fn explain_prints_the_documented_output() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(

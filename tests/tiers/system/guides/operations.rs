@@ -139,8 +139,18 @@ fn verdict_of_the_console_guide_is_replayed() {
 
 #[test]
 fn debug_log_explains_a_422_that_is_repeated() {
+    let section = Page::read("docs/troubleshooting.md").section("`key-reused`");
+    let [edit, search] = &section.blocks().collect::<Vec<_>>()[..] else {
+        panic!("the section should have two blocks");
+    };
     let mut terminal = Terminal::with_own_oncegate();
-    terminal.follow(&Page::read("docs/troubleshooting.md").section("`key-reused`"));
+
+    terminal.follow_block(edit);
+    terminal.run("oncegate reload");
+    terminal.expect(&payment("k"), "HTTP/1.1 201 Created");
+    terminal.expect(&payment("k").replace("4200", "4300"), "HTTP/1.1 422 …");
+
+    terminal.follow_block(search);
     terminal.expect_payments(1);
 }
 
