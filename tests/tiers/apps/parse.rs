@@ -3,8 +3,9 @@
 
 use std::{
     env, fs,
-    process::Command,
-    sync::{Arc, Mutex},
+    io::{BufRead, BufReader, Write},
+    process::{Command, Stdio},
+    sync::Mutex,
     thread,
     time::Duration,
 };
@@ -13,10 +14,11 @@ use serde_json::{Value, json};
 
 use crate::{
     Deployment, GIVE_UP_AFTER, OPERATIONS,
-    faults::{App, Fault, Faults, Lock, try_send, wait_until_up},
+    faults::{App, Fault, Faults, Lock, wait_until_up},
     process_group::ProcessGroup,
     support::{
         admin,
+        comparison::{Difference, assert_same_except},
         encryption::write_key_files,
         fault_relay::FaultRelay,
         http1::Address,
@@ -24,8 +26,9 @@ use crate::{
         port::ReservedPort,
         postgres::PostgresServer,
         proxy::{ADMIN_TOKEN, Proxy, ProxyBuilder},
+        redis::RedisServer,
         repo::read_repo_file,
-        upstream::{Request, Script, Upstream},
+        upstream::Request,
     },
     tools,
 };
@@ -33,7 +36,6 @@ use crate::{
 const EXAMPLE: &str = "docs/examples/parse.toml";
 const USERS: usize = 8;
 const OPERATOR_INTERVAL: Duration = Duration::from_secs(2);
-const PAYMENTS_PATH: &str = "/parse/classes/Payment";
 
 /// Parse Server on its own PostgreSQL server, killed on drop.
 struct ParseServer {
@@ -71,21 +73,6 @@ impl ParseServer {
         let query =
             format!(r#"SET lock_timeout = 0; SELECT 1 FROM "Payment" WHERE reference = '{stamp}'"#);
         !self.database.sql(&query).trim().is_empty()
-    }
-
-    /// Starts a relay that loses the response to every new payment.
-    fn start_lossy_relay(&self) -> Upstream {
-        let address = self.address();
-        Upstream::start(Script::on_request(move |exchange| {
-            let request = [&exchange.request.head.raw[..], &exchange.request.body.bytes].concat();
-            let response = try_send(&address, &request).unwrap();
-
-            if exchange.request.target == PAYMENTS_PATH && response.status == 201 {
-                exchange.close();
-            } else {
-                exchange.send(&[response.head.raw, response.body].concat());
-            }
-        }))
     }
 }
 
@@ -135,36 +122,101 @@ fn node(script: &str) -> Command {
     node
 }
 
-/// Runs the example's file on `port`, where a restart listens too.
-fn start_proxy(upstream: &Upstream, port: &ReservedPort) -> Proxy {
-    let config = ProxyBuilder::new(&upstream.url())
-        .env("ONCEGATE_UPSTREAM", &upstream.url())
-        .env("ONCEGATE_ADMIN_TOKEN", ADMIN_TOKEN)
-        .flag(&format!("--listen={}", port.address))
-        .flag("--admin=127.0.0.1:0");
-    fs::write(config.file(), read_repo_file(EXAMPLE)).unwrap();
-    write_key_files(config.dir());
-
-    let mut proxy = Proxy::spawn(config);
-    proxy.find_listeners();
-    proxy.wait_ready();
-    proxy
-}
-
 fn server_url(address: &Address) -> String {
     format!("http://{}/parse", address.tcp())
 }
 
-fn deploy() -> Deployment<ParseServer> {
-    let faults = Arc::new(Faults::new(ParseServer::start()));
-    let (relay, port) = (faults.start_relay(), ReservedPort::new());
-    *faults.proxy.lock().unwrap() = Some(start_proxy(&relay, &port));
+/// The example on Redis, and a relay to Parse Server that a client can also use directly.
+struct Network {
+    server: ParseServer,
+    /// While this is `None`, `port` refuses connections, as that of a stopped server does.
+    relay: Option<FaultRelay>,
+    port: ReservedPort,
+    store: RedisServer,
+    proxy: Proxy,
+}
 
-    Deployment {
-        faults,
-        relay,
-        address: Address::Tcp(port.address),
-        _port: port,
+impl Network {
+    fn start() -> Self {
+        let (server, port) = (ParseServer::start(), ReservedPort::new());
+        let relay = FaultRelay::start_on(port.address, server.address());
+        let store = RedisServer::start();
+
+        let upstream = format!("http://{}", port.address);
+        let config = ProxyBuilder::new(&upstream)
+            .env("ONCEGATE_UPSTREAM", &upstream)
+            .env("ONCEGATE_STORE", &store.url())
+            .env("ONCEGATE_ADMIN_TOKEN", ADMIN_TOKEN);
+        fs::write(config.file(), read_repo_file(EXAMPLE)).unwrap();
+        write_key_files(config.dir());
+
+        let args = ["run", "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0"];
+        let proxy = Proxy::spawn_with(&config, &args);
+        proxy.wait_ready();
+
+        Self {
+            server,
+            relay: Some(relay),
+            port,
+            store,
+            proxy,
+        }
+    }
+
+    /// Runs `script` against `address`, causes the faults that it asks for, and returns its result.
+    fn run(&mut self, script: &str, address: &Address) -> Value {
+        let mut command = node(script);
+        command.arg(server_url(address));
+        command.stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut client = command.spawn().unwrap();
+        let mut replies = client.stdin.take().unwrap();
+
+        let mut result = None;
+        for line in BufReader::new(client.stdout.take().unwrap()).lines() {
+            let line = line.unwrap();
+            match line.split_once(' ') {
+                Some(("stop", "API")) => self.stop_relay(),
+                Some(("start", "API")) => {
+                    let relay = FaultRelay::start_on(self.port.address, self.server.address());
+                    self.relay = Some(relay);
+                }
+                Some(("stop", "store")) => {
+                    self.store.kill();
+                    self.proxy.wait_not_ready();
+                }
+                Some(("start", "store")) => {
+                    self.store.restart();
+                    self.proxy.wait_ready();
+                }
+                Some(("lose", amount)) => {
+                    let relay = self.relay.as_ref().unwrap();
+                    relay.lose_reply_to(format!(r#""amount":{amount}"#).as_bytes());
+                }
+                Some(_) | None => {
+                    result = Some(serde_json::from_str(&line).expect(&line));
+                    break;
+                }
+            }
+            writeln!(replies).unwrap();
+        }
+
+        drop(replies);
+        assert!(client.wait().unwrap().success(), "{script} failed");
+        result.unwrap()
+    }
+
+    fn stop_relay(&mut self) {
+        self.relay = None;
+
+        let address = Address::Tcp(self.port.address);
+        self.proxy.wait_until("the port refuses connections", || {
+            address.connect().is_err()
+        });
+    }
+
+    /// Returns the amount of each payment, in ascending order.
+    fn amounts(&self) -> String {
+        self.server.payments("amount").join(" ")
     }
 }
 
@@ -193,7 +245,7 @@ fn free_unsaved_payments(faults: &Faults<ParseServer>) -> usize {
 
 #[test]
 fn every_payment_is_made_exactly_once_and_shown_only_to_its_user() {
-    let deployment = deploy();
+    let deployment = Deployment::with_file(ParseServer::start(), &read_repo_file(EXAMPLE));
     let mut clients = node("payments.js");
     clients
         .arg(server_url(&deployment.address))
@@ -276,49 +328,135 @@ fn payment_that_its_payer_cannot_read_is_not_made_again() {
     assert!(server.has_payment(record["stamp"].as_str().unwrap()));
 }
 
-#[test]
-fn logins_queries_and_updates_work_and_a_replay_needs_a_session() {
-    let server = ParseServer::start();
-    let (relay, port) = (server.start_lossy_relay(), ReservedPort::new());
-    let proxy = start_proxy(&relay, &port);
+/// The differences that keep a payment from being made twice.
+fn prevented_duplicates() -> Vec<Difference> {
+    vec![
+        Difference {
+            scenario: "repeated calls",
+            proxied: json!(vec!["1 paid"; 6]),
+            reason: "each repeat gets the replay",
+        },
+        Difference {
+            scenario: "repeat with another session and version",
+            proxied: json!("1 paid"),
+            reason: "the user is the caller",
+        },
+        Difference {
+            scenario: "repeat of a function that pays and fails",
+            proxied: json!({ "codes": [101, 101], "payments": 1 }),
+            reason: "the error is replayed",
+        },
+        Difference {
+            scenario: "reused key",
+            proxied: json!(100),
+            reason: "a batch has already paid with this key",
+        },
+        Difference {
+            scenario: "lost response",
+            proxied: json!(["paid by alice", "paid by alice"]),
+            reason: "the SDK retries the 502, and the probe finds the payment",
+        },
+        Difference {
+            scenario: "lost response of a batch",
+            proxied: json!("unknown"),
+            reason: "the SDK retries the 502, and a batch has no probe",
+        },
+        Difference {
+            scenario: "queued save whose response was lost",
+            proxied: json!({ "queued": 1, "payments": 1 }),
+            reason: "the SDK queues the save until the probe has found it",
+        },
+        Difference {
+            scenario: "store outage",
+            proxied: json!({ "save": 100, "queued": 1, "payments": 1 }),
+            reason: "no payment is forwarded without a record",
+        },
+    ]
+}
 
-    tools::stdout(node("calls.js").arg(server_url(proxy.address())));
-
-    assert_eq!(server.payments("amount"), ["2", "3", "4", "6"]);
+/// The differences that the example's comments warn of.
+fn limits() -> Vec<Difference> {
+    vec![
+        Difference {
+            scenario: "guest's payment",
+            proxied: json!([209, 209]),
+            reason: "the lookup refuses the guest before the class or the function does",
+        },
+        Difference {
+            scenario: "master key's payment",
+            proxied: json!(209),
+            reason: "the lookup needs a session",
+        },
+        Difference {
+            scenario: "lost response of another function",
+            proxied: json!(2),
+            reason: "the SDK retries a 502, but not a closed connection",
+        },
+        Difference {
+            scenario: "queued save without idempotencyKey whose response was lost",
+            proxied: json!(2),
+            reason: "the SDK queues the save after a 502, and resends it with a new header",
+        },
+    ]
 }
 
 #[test]
-fn batches_functions_and_jobs_pay_once_and_errors_are_readable() {
-    let server = ParseServer::start();
-    let relay = FaultRelay::start(server.address());
-    let upstream = format!("http://{}", relay.address());
-    let proxy = Proxy::with_printed_file(&upstream, &read_repo_file(EXAMPLE));
-    relay.lose_reply_to(br#""idempotencyKey":"lost""#);
+fn application_sees_the_same_as_without_oncegate() {
+    let mut network = Network::start();
 
-    tools::stdout(node("repeats.js").arg(server_url(proxy.address())));
+    let direct = network.run("application.js", &Address::Tcp(network.port.address));
+    let direct_amounts = network.amounts();
+    let tables = r#"TRUNCATE "Payment", "Order", "_Session", "_User""#;
+    network.server.database.sql(tables);
 
-    let amounts = Vec::from_iter((1..=11).map(|amount| amount.to_string()));
-    assert_eq!(server.payments("amount"), amounts);
-    admin::single_record(&proxy, "state=unknown");
+    let address = network.proxy.address().clone();
+    let proxied = network.run("application.js", &address);
+
+    let intended = Vec::from_iter(prevented_duplicates().into_iter().chain(limits()));
+    assert_same_except(&direct, &proxied, &intended);
+    assert_eq!(
+        proxied["API outage"],
+        json!({ "errors": [100, 100, 111, 100], "queued": 2, "payments": 1, "orders": 1 })
+    );
+    assert_eq!(
+        direct_amounts,
+        "1 2 3 4 5 5 6 6 7 7 8 8 9 9 10 10 11 11 12 12 13 14 15 16 17 20 22 22 23 24 31 32 33 34 35"
+    );
+    assert_eq!(
+        network.amounts(),
+        "1 2 3 4 5 6 7 8 9 10 11 12 13 15 16 17 20 22 22 24 24 31 33 34 35 35"
+    );
 }
 
 #[test]
-fn page_on_another_origin_reads_a_502_only_for_a_request_with_a_key() {
-    let server = ParseServer::start();
-    let (relay, port) = (server.start_lossy_relay(), ReservedPort::new());
-    let proxy = start_proxy(&relay, &port);
+fn first_lines_exclude_the_calls_that_pay_twice() {
+    let file = read_repo_file(EXAMPLE);
+    let (first_lines, _) = file.split_once("[upstream]").unwrap();
+    let (_, excluded) = first_lines.split_once("Not protected").unwrap();
 
-    let seen = tools::stdout(node("page.js").arg(server_url(proxy.address())));
+    for call in ["credentials in headers", "master key", "functions"] {
+        assert!(excluded.contains(call), "{call}");
+    }
+}
+
+#[test]
+fn page_on_another_origin_retries_and_queues_only_a_request_with_a_key() {
+    let mut network = Network::start();
+
+    let address = network.proxy.address().clone();
+    let seen = network.run("page.js", &address);
 
     // The SDK retries a 502 that it can read, which would repeat the payment without a key.
     assert_eq!(
-        serde_json::from_str::<Value>(&seen).unwrap(),
+        seen,
         json!({
             "fetch": "502 unknown urn:oncegate:problem:outcome-unknown",
             "keyInBody": "paid by alice",
             "keyInHeader": "paid by alice",
             "withoutKey": "Failed to fetch",
+            "API outage": { "code": 100, "queued": 1, "left": 0 },
+            "store outage": { "code": 100, "queued": 1, "left": 0 },
         })
     );
-    assert_eq!(server.payments("amount"), ["1", "2", "3", "4"]);
+    assert_eq!(network.amounts(), "1 2 3 4 5 6");
 }

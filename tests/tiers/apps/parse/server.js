@@ -19,19 +19,25 @@ const payment = {
     reference: { type: "String" },
     payer: { type: "String" },
     status: { type: "String" },
+    customer: { type: "Pointer", targetClass: "_User" },
+    dueAt: { type: "Date" },
   },
   classLevelPermissions: { create: users, find: users, get: users, update: users },
 };
 
 const order = {
   className: "Order",
-  fields: { payment: { type: "Pointer", targetClass: "Payment" } },
+  fields: { payment: { type: "Pointer", targetClass: "Payment" }, note: { type: "String" } },
   classLevelPermissions: { create: users },
 };
 
-/** Marks the payment as paid, names the payer, and hides it from other users unless it has its own ACL. */
 function cloud(Parse) {
+  // Marks the payment as paid, names the payer, and hides it from other users unless it has its own ACL.
   Parse.Cloud.beforeSave("Payment", ({ object, user, master }) => {
+    if (object.get("amount") < 0) {
+      throw new Parse.Error(Parse.Error.VALIDATION_ERROR, "declined");
+    }
+
     object.set("status", "paid");
     if (master) {
       return;
@@ -41,14 +47,31 @@ function cloud(Parse) {
     object.setACL(object.getACL() ?? new Parse.ACL(user));
   });
 
-  Parse.Cloud.define("price", () => 42);
-  Parse.Cloud.define("charge", async ({ params: { amount, fails } }) => {
+  const charge = async ({ params: { amount, fails } }) => {
     const { id } = await new Parse.Object("Payment").save({ amount }, { useMasterKey: true });
     if (fails) {
       throw new Parse.Error(Parse.Error.OBJECT_NOT_FOUND, "no address for the receipt");
     }
     return id;
+  };
+  Parse.Cloud.define("charge", charge, { requireUser: true });
+  Parse.Cloud.define("unlistedCharge", charge, { requireUser: true });
+
+  Parse.Cloud.define("paymentStatus", async ({ params: { idempotencyKey } }) => {
+    const query = new Parse.Query("Payment").equalTo("idempotencyKey", idempotencyKey);
+    return (await query.first({ useMasterKey: true }))?.get("status") ?? "unpaid";
   });
+}
+
+/** Keeps uploads in memory, because the default adapter needs MongoDB. */
+function filesAdapter() {
+  const files = new Map();
+  return {
+    createFile: async (name, data) => files.set(name, data),
+    deleteFile: async (name) => files.delete(name),
+    getFileData: async (name) => files.get(name),
+    getFileLocation: (config, name) => `${config.mount}/files/${config.applicationId}/${name}`,
+  };
 }
 
 // Before it applies `silent`, Parse Server warns about each of the many defaults that will change.
@@ -65,5 +88,6 @@ ParseServer.startApp({
   serverURL: `http://127.0.0.1:${port}/parse`,
   schema: { definitions: [payment, order] },
   cloud,
+  filesAdapter: filesAdapter(),
   silent: true,
 });
