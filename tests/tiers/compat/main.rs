@@ -22,6 +22,7 @@ mod matrix;
 mod mcp;
 mod orders;
 mod postman;
+mod real_ip;
 mod refusals;
 mod reloads;
 mod reverse_proxies;

@@ -5,6 +5,7 @@ use std::{fs, net::SocketAddr, path::Path, process::Command};
 use tempfile::TempDir;
 
 use crate::{
+    real_ip::{self, Choice},
     server::Server,
     support::{
         client::{HOST, Req},
@@ -88,7 +89,7 @@ impl ReverseProxy {
                 .iter()
                 .map(|url| url.replace("http://", "server "))
                 .collect();
-            let site = read_repo_file("config/nginx/nginx.conf")
+            let site = real_ip::site(real_ip::HTTP, Choice::ForwardedFor)
                 .replace("127.0.0.1:9000", &address.to_string())
                 .replace("server 127.0.0.1:8000", &servers.join("; "));
             tools::nginx(dir, &site)
@@ -119,7 +120,7 @@ impl ReverseProxy {
     /// `application`.
     fn nginx_fastcgi(root: &Path, application: SocketAddr) -> Self {
         Self::start(|dir, address| {
-            let site = read_repo_file("config/nginx/nginx-fastcgi.conf")
+            let site = real_ip::site(real_ip::FASTCGI, Choice::ForwardedFor)
                 .replace("127.0.0.1:9000", &address.to_string())
                 .replace("/var/www/html", root.to_str().unwrap())
                 .replace("unix:/run/php/php-fpm.sock", &application.to_string());
@@ -408,7 +409,7 @@ fn nginx_recipe_releases_the_key_at_its_own_limit() {
     let application = application();
     let nginx = ReverseProxy::start(|dir, address| {
         let limit = "limit_req_zone $server_port zone=all:1m rate=1r/m; limit_req zone=all;";
-        let site = read_repo_file("config/nginx/nginx.conf")
+        let site = real_ip::site(real_ip::HTTP, Choice::ForwardedFor)
             .replace("127.0.0.1:9000", &address.to_string())
             .replace("127.0.0.1:8000", &application.address().to_string());
         tools::nginx(dir, &format!("{limit}\n{site}"))
@@ -421,23 +422,6 @@ fn nginx_recipe_releases_the_key_at_its_own_limit() {
 
     proxy.send(&Req::pay("k")).assert_released(429);
     assert_eq!(application.requests().len(), 1);
-}
-
-#[test]
-fn nginx_recipes_apply_access_rules_to_the_clients_address() {
-    for file in ["config/nginx/nginx.conf", "config/nginx/nginx-fastcgi.conf"] {
-        let nginx = ReverseProxy::start(|dir, address| {
-            let site = read_repo_file(file).replace("127.0.0.1:9000", &address.to_string());
-            tools::nginx(dir, &format!("allow 127.0.0.1; deny all;\n{site}"))
-        });
-        let proxy = nginx
-            .oncegate()
-            .set("server", "trusted_proxies = ['127.0.0.1/32']")
-            .start();
-
-        let stranger = Req::get("/").header("x-forwarded-for", "127.0.0.1, 203.0.113.7");
-        assert_eq!(proxy.send(&stranger).status, 403, "{file}");
-    }
 }
 
 #[test]
