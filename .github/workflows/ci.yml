@@ -64,8 +64,8 @@ jobs:
             "https://github.com/rhysd/actionlint/releases/download/v$VERSION/actionlint_${VERSION}_linux_amd64.tar.gz"
           echo "$SHA256  $archive" | sha256sum --check
           tar -xzf "$archive" -C /usr/local/bin actionlint
-      - name: Install micromamba, which installs Compose and nginx
-        if: matrix.part == 'docker'
+      - name: Install micromamba, which installs Compose, nginx and Redis
+        if: matrix.part == 'docker' || matrix.part == 'system'
         uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
         with:
           init-shell: none

@@ -6,6 +6,7 @@ use std::{
     fs::File,
     io::{self, Read, Write},
     net::{Ipv4Addr, SocketAddr, TcpStream},
+    path::{Path, PathBuf},
     process::{Child, Command, Stdio},
     thread,
     time::{Duration, Instant},
@@ -40,6 +41,7 @@ pub fn key_beside(namespace: &str, id: &str, name: &str) -> String {
 /// A running `redis-server`, killed on drop.
 pub struct RedisServer {
     child: Child,
+    program: PathBuf,
     port: ReservedPort,
     dir: TempDir,
     args: Vec<String>,
@@ -63,15 +65,20 @@ impl RedisServer {
     }
 
     pub fn start_with(args: &[&str]) -> Self {
-        Self::start_as(Role::Server, args)
+        Self::start_program(&default_program(), args)
+    }
+
+    /// Like `start_with`, for a test that needs a certain version of Redis.
+    pub fn start_program(program: &Path, args: &[&str]) -> Self {
+        Self::start_as(program, Role::Server, args)
     }
 
     /// Starts a Sentinel with `lines` in its config file.
     pub fn start_sentinel(lines: &[&str]) -> Self {
-        Self::start_as(Role::Sentinel, lines)
+        Self::start_as(&default_program(), Role::Sentinel, lines)
     }
 
-    fn start_as(role: Role, args: &[&str]) -> Self {
+    fn start_as(program: &Path, role: Role, args: &[&str]) -> Self {
         let args: Vec<String> = args.iter().map(|arg| (*arg).to_owned()).collect();
         let dir = data_dir("oncegate-redis-");
         let port = ReservedPort::new();
@@ -83,9 +90,10 @@ impl RedisServer {
             );
             std::fs::write(dir.path().join(SENTINEL_FILE), lines).unwrap();
         }
-        let child = spawn(role, port.address.port(), &dir, &args);
+        let child = spawn(program, role, port.address.port(), &dir, &args);
         let mut server = Self {
             child,
+            program: program.to_owned(),
             port,
             dir,
             args,
@@ -122,7 +130,7 @@ impl RedisServer {
     /// Restarts the server on the same port, keeping its data.
     pub fn restart(&mut self) {
         self.kill();
-        self.child = spawn(self.role, self.port(), &self.dir, &self.args);
+        self.child = spawn(&self.program, self.role, self.port(), &self.dir, &self.args);
         self.wait_until_up();
     }
 
@@ -334,11 +342,14 @@ fn encode_command(args: &[&str]) -> String {
 const SENTINEL_FILE: &str = "sentinel.conf";
 const LOG_FILE: &str = "log";
 
-fn spawn(role: Role, port: u16, dir: &TempDir, args: &[String]) -> Child {
-    let program = std::env::var("ONCEGATE_TEST_REDIS_SERVER")
-        .ok()
-        .filter(|program| !program.is_empty());
-    let program = program.as_deref().unwrap_or("redis-server");
+pub(crate) fn default_program() -> PathBuf {
+    std::env::var_os("ONCEGATE_TEST_REDIS_SERVER")
+        .filter(|program| !program.is_empty())
+        .unwrap_or_else(|| "redis-server".into())
+        .into()
+}
+
+fn spawn(program: &Path, role: Role, port: u16, dir: &TempDir, args: &[String]) -> Child {
     let mut command = Command::new(program);
     match role {
         Role::Server => command
@@ -364,7 +375,7 @@ fn spawn(role: Role, port: u16, dir: &TempDir, args: &[String]) -> Child {
         .stderr(log)
         .spawn()
         .unwrap_or_else(|error| {
-            panic!("cannot run {program}: {error}; install it or use tests/run --install")
+            panic!("cannot run {program:?}: {error}; install it or use tests/run --install")
         })
 }
 

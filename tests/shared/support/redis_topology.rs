@@ -6,13 +6,14 @@
 use std::{
     collections::BTreeSet,
     io::Write,
+    path::Path,
     process::{Command, Stdio},
     thread,
     time::{Duration, Instant},
 };
 
 use super::{
-    redis::{RedisServer, partition_keys},
+    redis::{RedisServer, default_program, partition_keys},
     upstream::refused_port,
 };
 
@@ -270,18 +271,23 @@ impl RedisCluster {
     /// Starts `primaries` nodes that share the slots equally, followed by `replicas` replicas per
     /// primary, assigned round-robin.
     pub fn start(primaries: usize, replicas: usize) -> Self {
-        Self::start_nodes(primaries, replicas * primaries, true)
+        Self::start_program(&default_program(), primaries, replicas)
+    }
+
+    /// Like `start`, for a test that needs a certain version of Redis.
+    pub fn start_program(program: &Path, primaries: usize, replicas: usize) -> Self {
+        Self::start_nodes(program, primaries, replicas * primaries, true)
     }
 
     /// Starts `primaries` nodes that share the slots equally, followed by `spare` nodes without
     /// slots.
     pub fn start_with_spare(primaries: usize, spare: usize) -> Self {
-        Self::start_nodes(primaries, spare, false)
+        Self::start_nodes(&default_program(), primaries, spare, false)
     }
 
-    fn start_nodes(primaries: usize, extra_nodes: usize, replicas: bool) -> Self {
+    fn start_nodes(program: &Path, primaries: usize, extra_nodes: usize, replicas: bool) -> Self {
         let count = primaries + extra_nodes;
-        let nodes: Vec<_> = (0..count).map(|_| cluster_node(&[])).collect();
+        let nodes: Vec<_> = (0..count).map(|_| cluster_node(program)).collect();
         let cluster = Self { nodes };
         let first = &cluster.nodes[0];
         for (index, node) in cluster.nodes.iter().enumerate() {
@@ -599,7 +605,7 @@ impl RedisCluster {
     }
 }
 
-fn cluster_node(extra_args: &[&str]) -> RedisServer {
+fn cluster_node(program: &Path) -> RedisServer {
     // The default cluster bus port (client port + 10000) may be in use.
     let bus = refused_port().to_string();
     let cluster = [
@@ -612,5 +618,5 @@ fn cluster_node(extra_args: &[&str]) -> RedisServer {
         "--cluster-port",
         &bus,
     ];
-    RedisServer::start_with(&[&NODE_ARGS[..], &cluster[..], extra_args].concat())
+    RedisServer::start_program(program, &[&NODE_ARGS[..], &cluster[..]].concat())
 }

@@ -3,6 +3,7 @@
 mod cluster;
 mod cluster_interrupted_migration;
 mod cluster_monitoring;
+mod cluster_reshard;
 mod cluster_slot_reassignment;
 mod maxclients;
 mod program;
