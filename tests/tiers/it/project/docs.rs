@@ -67,6 +67,11 @@ fn configurations_are_valid() {
     for page in pages() {
         let configurations = Page::read(&page).configurations();
         files.extend(configurations.into_iter().map(|text| (page.clone(), text)));
+
+        for excerpt in code_blocks(&page, "toml excerpt") {
+            let text = format!("upstream.url = 'http://127.0.0.1:9000'\n{excerpt}");
+            files.push((page.clone(), text));
+        }
     }
     assert!(files.len() >= 20, "found only {}", files.len());
     for example in list_files("docs/examples", "toml") {

@@ -237,7 +237,7 @@ fn unreadable_request_of_the_reference_gets_the_three_documented_results() {
     let page = "docs/reference/conditions.md";
     let body = r#"{"method": "list", "method": "pay"}"#;
     assert!(read_repo_file(page).contains(body));
-    let file = &code_blocks(page, "toml")[1];
+    let file = &code_blocks(page, "toml excerpt")[1];
     let [_, pay, transfer] = file.split("[[route]]\n").collect::<Vec<_>>()[..] else {
         panic!("expected two routes in {file}");
     };
