@@ -3,7 +3,11 @@
 #   touch .env && chmod 600 .env
 #   grep -q ^POSTGRES_PASSWORD= .env || echo "POSTGRES_PASSWORD=$(openssl rand -hex 32)" >>.env
 #   grep -q ^STORE_PASSWORD= .env || echo "STORE_PASSWORD=$(openssl rand -hex 32)" >>.env
+#   grep -q ^ENCRYPTION_KEY= .env || echo "ENCRYPTION_KEY=$(openssl rand -base64 32)" >>.env
+#   grep -q ^HASH_KEY= .env || echo "HASH_KEY=$(openssl rand -base64 32)" >>.env
 #   docker compose -f compose.postgres.yaml up
+#
+# Back up .env. With other keys, retries would pay again.
 name: oncegate-postgres
 services:
   api:
@@ -15,6 +19,8 @@ services:
     environment:
       ONCEGATE_STORE: postgres://oncegate@postgres/oncegate
       ONCEGATE_STORE_PASSWORD: "${STORE_PASSWORD:?set it in docker/.env}"
+      ONCEGATE_ENCRYPTION_KEY: "${ENCRYPTION_KEY:?set it in docker/.env}"
+      ONCEGATE_HASH_KEY: "${HASH_KEY:?set it in docker/.env}"
     volumes: ["./config:/etc/oncegate:ro", "token:/var/lib/oncegate"]
     networks: [api, store]
     depends_on: [api, postgres]

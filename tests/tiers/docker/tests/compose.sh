@@ -47,7 +47,7 @@ postgres_steps() {
     expect_one_execution
 
     quietly in_project bash -ec "$steps"
-    expect "passwords" 2 "$(wc -l <"$project/.env")"
+    expect "passwords and keys" 4 "$(wc -l <"$project/.env")"
     expect "the mode of .env" 600 "$(stat -c %a "$project/.env")"
     quietly in_project git check-ignore .env
 }

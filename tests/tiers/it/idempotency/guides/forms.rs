@@ -389,7 +389,7 @@ fn confirmation_with_307_is_replayed_only_if_it_is_stored() {
 fn hidden_field_is_one_order_although_the_shop_rewrites_its_cookie() {
     let shop = shop();
     let file = read_repo_file("docs/examples/hidden-field.toml").replace("/checkout", CHECKOUT);
-    let proxy = Proxy::with_printed_file(&shop.url(), &file.replace(":session", ":sessionid"));
+    let proxy = Proxy::with_printed_file(&shop.url(), &file);
 
     let click = form("first", "submission_id=a");
     proxy.send(&click).assert_executed(302);
@@ -407,9 +407,7 @@ fn hidden_field_is_one_order_although_the_shop_rewrites_its_cookie() {
 
 /// Starts `hidden-field.toml` with a further setting, which its comment must offer.
 fn hidden_field_with(shop: &Upstream, setting: Option<&str>) -> Proxy {
-    let mut file = read_repo_file("docs/examples/hidden-field.toml")
-        .replace("/checkout", CHECKOUT)
-        .replace(":session", ":sessionid");
+    let mut file = read_repo_file("docs/examples/hidden-field.toml").replace("/checkout", CHECKOUT);
     if let Some(setting) = setting {
         assert!(file.contains(&format!("`{setting}`")), "{setting}");
         file += setting;
