@@ -151,6 +151,7 @@ struct Shared {
 pub struct Upstream {
     shared: Arc<Shared>,
     address: Address,
+    tls: Option<Arc<ServerConfig>>,
     acceptor: Mutex<Option<JoinHandle<()>>>,
     /// Keeps the port available for `restart`.
     _port: Option<ReservedPort>,
@@ -166,6 +167,7 @@ impl Upstream {
         Self {
             shared: Arc::new(shared),
             address,
+            tls: None,
             acceptor: Mutex::default(),
             _port: port,
         }
@@ -199,23 +201,11 @@ impl Upstream {
 
     /// Starts a TLS upstream on a free TCP port.
     pub fn start_tls(config: Arc<ServerConfig>, script: Script) -> Self {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-        let upstream = Self::new(Address::Tcp(listener.local_addr().unwrap()), None, script);
-        let shared = Arc::clone(&upstream.shared);
-        *upstream.acceptor.lock().unwrap() = Some(std::thread::spawn(move || {
-            while let Ok((stream, _)) = listener.accept() {
-                if shared.stopping.load(Ordering::SeqCst) {
-                    disconnect::stop_listening(listener);
-                    return;
-                }
-                stream.set_nodelay(true).unwrap();
-                let (shared, config) = (Arc::clone(&shared), Arc::clone(&config));
-                // Tests observe handshake failures through the proxy's response.
-                std::thread::spawn(move || {
-                    tls::accept(&config, stream).map(|socket| serve(&shared, socket))
-                });
-            }
-        }));
+        let port = ReservedPort::new();
+        let listener = TcpListener::bind(port.address).unwrap();
+        let mut upstream = Self::new(Address::Tcp(port.address), Some(port), script);
+        upstream.tls = Some(config);
+        upstream.accept_tcp(listener);
         upstream
     }
 
@@ -259,7 +249,7 @@ impl Upstream {
     }
 
     fn accept_tcp(&self, listener: TcpListener) {
-        let shared = Arc::clone(&self.shared);
+        let (shared, config) = (Arc::clone(&self.shared), self.tls.clone());
         *self.acceptor.lock().unwrap() = Some(std::thread::spawn(move || {
             while let Ok((stream, _)) = listener.accept() {
                 if shared.stopping.load(Ordering::SeqCst) {
@@ -267,7 +257,16 @@ impl Upstream {
                     return;
                 }
                 stream.set_nodelay(true).unwrap();
-                serve(&shared, Socket::Tcp(stream));
+                let Some(config) = config.clone() else {
+                    serve(&shared, Socket::Tcp(stream));
+                    continue;
+                };
+
+                // Tests observe handshake failures through the proxy's response.
+                let shared = Arc::clone(&shared);
+                std::thread::spawn(move || {
+                    tls::accept(&config, stream).map(|socket| serve(&shared, socket))
+                });
             }
         }));
     }

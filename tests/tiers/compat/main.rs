@@ -5,6 +5,7 @@ use test_support as support;
 
 mod apollo;
 mod application_servers;
+mod checkout;
 mod clients;
 mod console;
 mod console_safety;
@@ -21,6 +22,7 @@ mod local_proxy;
 mod matrix;
 mod mcp;
 mod orders;
+mod outages;
 mod postman;
 mod real_ip;
 mod refusals;

@@ -83,7 +83,12 @@ fn front_nginx(target: SocketAddr, peer: &str, header: &str) -> ReverseProxy {
 fn statuses(entry: SocketAddr) -> [String; 3] {
     let forged = format!("X-Forwarded-For: {OFFICE}");
 
-    [(OFFICE, "X-A: a"), (STRANGER, "X-A: a"), (STRANGER, &forged)].map(|(client, header)| {
+    [
+        (OFFICE, "X-A: a"),
+        (STRANGER, "X-A: a"),
+        (STRANGER, &forged),
+    ]
+    .map(|(client, header)| {
         let mut curl = tools::command("curl");
         curl.args(["-q", "-sS", "-o", "/dev/null", "-w", "%{http_code}"])
             .args(["--interface", client, "-H", header])

@@ -1,6 +1,8 @@
 //! Runs the guide for another company's API, changing only the addresses. Real SDKs call an HTTPS
 //! server that checks `Host`.
 
+mod aws;
+
 use std::fs;
 
 use aws_lc_rs::hmac;
