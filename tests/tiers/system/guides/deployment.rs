@@ -47,12 +47,19 @@ fn payment_is_replayed_over_https_and_with_a_client_certificate() {
 
 #[test]
 fn nginx_tells_a_stopped_api_from_a_lost_response() {
-    let mut terminal = Terminal::open();
+    let mut terminal = Terminal::with_own_oncegate();
     terminal.install(&["nginx"]);
+    terminal.follow(&Page::guide("example-api").section("Run nginx"));
 
-    // The guide stops the API, which needs a ledger to remember its payments.
-    terminal.follow(&Page::guide("reverse-proxies").replace("python3 ", "LEDGER=ledger python3 "));
+    terminal.follow(&Page::guide("reverse-proxies"));
 
-    terminal.start("api");
+    terminal.cause("An unknown outcome");
     terminal.expect_payments(2);
+
+    // This asks nginx itself, because oncegate's health check would hold the payment back.
+    terminal.stop("api");
+    terminal.expect(
+        "curl -i http://127.0.0.1:9080/api/payments -d '{\"amount\": 4200}'",
+        "HTTP/1.1 503 Service Temporarily Unavailable\nIdempotency-Status: not-executed",
+    );
 }

@@ -27,6 +27,7 @@ const PROMPT: &str = "prompt of the test:";
 pub(super) fn example_setup() -> Page {
     Page::guide("example-api")
         .without("Cause a failure")
+        .without("Run nginx")
         .without("Sign JWTs")
 }
 
