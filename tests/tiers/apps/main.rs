@@ -21,6 +21,7 @@ mod forms;
 mod parse;
 mod process_group;
 mod redmine;
+mod scenarios;
 mod shop;
 mod single_url;
 mod visit;

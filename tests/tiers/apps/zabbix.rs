@@ -1,4 +1,4 @@
-//! The API of Debian's Zabbix, behind its example file and without any other service.
+//! The API of Zabbix, behind its example file and without any other service.
 
 use std::{collections::BTreeSet, process::Stdio, sync::Mutex};
 
@@ -8,9 +8,11 @@ use crate::{
     ARRIVAL_INTERVAL, Deployment, GIVE_UP_AFTER, OPERATIONS,
     faults::{App, Lock, wait_until_up},
     process_group::ProcessGroup,
+    scenarios::{outage_differences, run_directly, run_proxied},
     support::{
         admin,
         client::{Req, Response},
+        comparison::{Difference, assert_same_except},
         fault_relay::FaultRelay,
         http1::Address,
         metrics::Scrape,
@@ -28,7 +30,7 @@ const USERS: usize = 8;
 const PASSWORD: &str = "correct horse";
 
 /// Zabbix's frontend on its own PostgreSQL server, killed on drop. Its users are `other`, `user-0`,
-/// `user-1` and so on.
+/// `user-1` and so on, and `viewer`, who may not create services.
 struct Zabbix {
     process: Mutex<Option<ProcessGroup>>,
     database: PostgresServer,
@@ -39,7 +41,7 @@ impl Zabbix {
     fn start() -> Self {
         let database = PostgresServer::start();
         let mut zcat = tools::command("zcat");
-        zcat.current_dir("/usr/share/zabbix-server-pgsql");
+        zcat.current_dir(tools::installed("zabbix-server/zabbix-server-pgsql"));
         let tables = tools::stdout(zcat.args(["schema.sql.gz", "images.sql.gz", "data.sql.gz"]));
         database.sql(&format!("SET ROLE app; {tables}"));
         database.sql("ALTER ROLE app SET lock_timeout = '200ms'");
@@ -55,33 +57,39 @@ impl Zabbix {
     }
 
     fn create_users(&self) {
-        // These are the IDs of "Admin role" and "Zabbix administrators" in a new database.
-        let (role, group) = (2, json!({ "usrgrpid": 7 }));
-        let names = (0..USERS).map(|user| format!("user-{user}"));
-        let users = names.chain(["other".to_owned()]).map(|name| {
-            json!({ "username": name, "passwd": PASSWORD, "roleid": role, "usrgrps": [group] })
-        });
+        // These are the IDs of "User role", "Admin role" and "Zabbix administrators" in a new
+        // database.
+        let (user_role, admin_role, group) = (1, 2, json!({ "usrgrpid": 7 }));
+        let user = |name: &str, role: u32| json!({ "username": name, "passwd": PASSWORD, "roleid": role, "usrgrps": [group] });
+        let users = (0..USERS)
+            .map(|number| user(&format!("user-{number}"), admin_role))
+            .chain([user("other", admin_role), user("viewer", user_role)]);
 
-        let login = json!({ "username": "Admin", "password": "zabbix" });
-        let session = self.call("user.login", &Value::Null, login);
-        self.call("user.create", &session, users.collect());
+        let session = self.log_in("Admin", "zabbix");
+        self.call(rpc(1, "user.create", users.collect()).auth(&session));
     }
 
-    /// Calls `method` without oncegate, and returns its result.
-    fn call(&self, method: &str, auth: &Value, params: Value) -> Value {
-        let mut response = rpc(1, method, auth, params).send(&self.address()).json();
-        assert_eq!(response["error"], Value::Null, "{method}");
+    /// Sends `request` without oncegate, and returns its result.
+    fn call(&self, request: Req) -> Value {
+        let mut response = request.send(&self.address()).json();
+        assert_eq!(response["error"], Value::Null);
         response["result"].take()
     }
 
-    fn log_in(&self, user: &str) -> Value {
-        let login = json!({ "username": user, "password": PASSWORD });
-        self.call("user.login", &Value::Null, login)
+    fn log_in(&self, user: &str, password: &str) -> String {
+        let login = json!({ "username": user, "password": password });
+        let session = self.call(rpc(1, "user.login", login));
+        session.as_str().unwrap().to_owned()
     }
 
-    fn create_token(&self, session: &Value) -> Value {
-        let mut created = self.call("token.create", session, json!({ "name": "test" }));
-        self.call("token.generate", session, created["tokenids"].take())[0]["token"].take()
+    /// Deletes all services, and lets their IDs start again. Returns their names.
+    fn take_services(&self) -> Vec<String> {
+        let names = self
+            .database
+            .sql("SELECT name FROM services ORDER BY serviceid");
+        self.database
+            .sql("DELETE FROM services; DELETE FROM ids WHERE table_name = 'services'");
+        names.lines().map(str::to_owned).collect()
     }
 
     /// Returns `ID|CREATOR|NAME` for each service that `other` did not create, from the database.
@@ -107,6 +115,7 @@ impl App for Zabbix {
 
         let mut php = tools::command("php");
         php.env("PHP_CLI_SERVER_WORKERS", "4")
+            .env("ZABBIX_DIR", tools::installed("zabbix-server/zabbix"))
             .env("ZABBIX_DATABASE_PORT", self.database.port().to_string())
             .args(["-q", "-S", &self.port.address.to_string()])
             .arg("../apps/zabbix/router.php")
@@ -115,10 +124,11 @@ impl App for Zabbix {
         wait_until_up(&self.address(), || "Zabbix did not start".to_owned());
     }
 
-    /// Never blocks reads, because Zabbix reports a failed query as an empty result. The example
-    /// warns of that, and [`service_that_the_probe_misses_is_not_created_again`] tests it.
-    fn lock(&self, _lock: Lock) -> impl Sized {
-        self.database.begin("LOCK services IN EXCLUSIVE MODE")
+    fn lock(&self, lock: Lock) -> impl Sized {
+        self.database.begin(match lock {
+            Lock::Writes => "LOCK services IN EXCLUSIVE MODE",
+            Lock::ReadsAndWrites => "LOCK services",
+        })
     }
 
     fn operation(request: &Request) -> Option<usize> {
@@ -132,32 +142,51 @@ impl App for Zabbix {
     }
 }
 
-fn rpc(id: u32, method: &str, auth: &Value, params: Value) -> Req {
-    let call = json!({
-        "jsonrpc": "2.0", "id": id, "method": method, "auth": auth, "params": params
-    });
+fn rpc(id: u32, method: &str, params: Value) -> Req {
+    let call = json!({ "jsonrpc": "2.0", "id": id, "method": method, "params": params });
     Req::post("/api_jsonrpc.php").body(call.to_string())
 }
 
-fn service(name: &str) -> Value {
-    json!({ "name": name, "algorithm": 1, "sortorder": 0 })
-}
-
-/// Returns a call that creates a service, with its `name` as the key.
-fn create(id: u32, auth: &Value, name: &str) -> Req {
-    rpc(id, "service.create", auth, service(name)).key(name)
+/// Returns a call of `method` that creates the service `name`. Its key ends in `key_digit`.
+fn create(id: u32, method: &str, name: &str, key_digit: u8) -> Req {
+    let service = json!({ "name": name, "algorithm": 1, "sortorder": 0 });
+    rpc(id, method, service).key(&format!("8e03978e-40d5-43dd-bc93-6894a57f932{key_digit}"))
 }
 
 #[test]
-fn example_has_at_most_35_lines_of_settings() {
-    let file = read_repo_file(EXAMPLE).replace("# probe.settle", "probe.settle");
-    let is_setting = |line: &&str| !line.is_empty() && !line.starts_with('#');
+fn application_sees_the_same_through_oncegate() {
+    let zabbix = Zabbix::start();
+    let restart = |while_down: &mut dyn FnMut()| zabbix.restart(while_down);
+    let script = || {
+        let mut python = tools::python_in("zabbix");
+        python.arg("../apps/zabbix/application.py");
+        python
+    };
 
-    assert!(file.lines().filter(is_setting).count() <= 35);
+    let direct = run_directly(script(), &zabbix.address(), &restart);
+    let direct_services = zabbix.take_services();
+    let file = read_repo_file(EXAMPLE);
+    let proxied = run_proxied(script(), &zabbix.address(), &restart, &file);
+
+    let created = |id: u32| json!({ "serviceids": [id.to_string()] });
+    let [api, store] = outage_differences([created(6), created(7)], &json!(["session"]));
+    let duplicate = Difference {
+        scenario: "duplicate",
+        proxied: json!([created(8), created(8), "status 409", "status 409"]),
+        reason: "a retry gets the replay, but not with a new session or as another user",
+    };
+    assert_same_except(&direct, &proxied, &[api, store, duplicate]);
+
+    let once = "session token decline renewed guest API store duplicate";
+    assert_eq!(zabbix.take_services().join(" "), once);
+    assert_eq!(
+        direct_services.join(" "),
+        format!("{once}{}", " duplicate".repeat(3))
+    );
 }
 
 #[test]
-fn every_service_is_created_exactly_once_and_shown_only_to_its_user() {
+fn every_service_is_created_exactly_once() {
     let file = read_repo_file(EXAMPLE).replace(r#"# probe.settle = "2m""#, "probe.settle = '20s'");
     let deployment = Deployment::with_file(Zabbix::start(), &file);
 
@@ -174,7 +203,7 @@ fn every_service_is_created_exactly_once_and_shown_only_to_its_user() {
     let retried = receipts.iter().filter(|receipt| receipt["attempts"] != 1);
     let retried = retried.count();
     println!(
-        "Zabbix: {} rows, {retried} finished after a new login, {faults:?}",
+        "Zabbix: {} rows, {retried} finished after a retry, {faults:?}",
         rows.len()
     );
 
@@ -188,87 +217,59 @@ fn every_service_is_created_exactly_once_and_shown_only_to_its_user() {
     deployment.expect_no_problem();
 }
 
-/// Returns Zabbix, a relay before it, and oncegate with `file` before that.
-fn start_with_relay(file: &str) -> (Zabbix, FaultRelay, Proxy) {
+#[test]
+fn lost_service_is_replayed_or_held_but_not_created_again() {
     let zabbix = Zabbix::start();
     let relay = FaultRelay::start(zabbix.address());
-    let proxy = Proxy::with_printed_file(&format!("http://{}", relay.address()), file);
-    (zabbix, relay, proxy)
-}
-
-#[test]
-fn replay_needs_the_same_user_and_the_same_kind_of_credential() {
-    let (zabbix, relay, proxy) = start_with_relay(&read_repo_file(EXAMPLE));
-    let (first, second) = (zabbix.log_in("user-0"), zabbix.log_in("user-0"));
-
-    relay.lose_reply_to(b"service.create");
-    let lost = proxy.send(&create(1, &first, "shop"));
-    lost.assert_problem(502, "outcome-unknown", "unknown");
-
-    let other_user = proxy.send(&create(2, &zabbix.log_in("user-1"), "shop"));
-    let other_result = other_user.assert_executed(200).json()["result"].take();
-    assert_eq!(other_result, json!({ "serviceids": ["2"] }));
-
-    zabbix.call("user.logout", &first, json!([]));
-    let logged_out = proxy.send(&create(3, &first, "shop"));
-    let refusal = logged_out.assert_marked(200, "not-executed").json();
-    assert_eq!(refusal["id"], 3);
-    assert_eq!(refusal["error"]["code"], -32602);
-
-    let recovered = proxy.send(&create(4, &second, "shop"));
-    assert_eq!(
-        recovered.assert_replayed(200).json(),
-        json!({ "jsonrpc": "2.0", "id": 4, "result": { "serviceids": ["1"] } })
-    );
-
-    let with_token = proxy.send(&create(5, &zabbix.create_token(&second), "shop"));
-    with_token.assert_problem(409, "caller-changed", "mismatch");
-
-    let in_capitals = rpc(6, "SERVICE.Create", &second, service("mail")).key("mail");
-    proxy.send(&in_capitals).assert_executed(200);
-    proxy.send(&in_capitals).assert_replayed(200);
-
-    assert_eq!(
-        zabbix.services(),
-        ["1|user-0|shop", "2|user-1|shop", "3|user-0|mail"]
-    );
-}
-
-#[test]
-fn service_that_the_probe_misses_is_not_created_again() {
     // If the file ever sets `settle`, the retries must arrive after that time.
     let file = read_repo_file(EXAMPLE).replace(r#""2m""#, "'0s'");
-    let (zabbix, relay, proxy) = start_with_relay(&file);
-    let session = zabbix.log_in("user-0");
+    let proxy = Proxy::with_printed_file(&format!("http://{}", relay.address()), &file);
+    let session = zabbix.log_in("user-0", PASSWORD);
 
     // oncegate trusts a probe only after it has found a service.
-    let first = proxy.send(&create(1, &session, "mail"));
-    first.assert_executed(200);
-    let checks = r#"oncegate_probe_checks_total{route="session",verdict="executed"}"#;
+    let in_capitals = create(1, "SERVICE.Create", "web", 1).auth(&session);
+    proxy.send(&in_capitals).assert_executed(200);
+    let checks = r#"oncegate_probe_checks_total{route="create-service",verdict="executed"}"#;
     proxy.wait_until("a check has passed", || {
         Scrape::fetch(&proxy).get(checks) > 0.0
     });
 
-    let shop = create(2, &session, "shop");
-    relay.lose_reply_to(b"service.create");
-    proxy
-        .send(&shop)
-        .assert_problem(502, "outcome-unknown", "unknown");
+    let mail = |id| create(id, "service.create", "mail", 2);
+    let shop = create(1, "service.create", "shop", 3).auth(&session);
+    for request in [&mail(2).auth(&session), &shop] {
+        relay.lose_reply_to(b"service.create");
+        proxy
+            .send(request)
+            .assert_problem(502, "outcome-unknown", "unknown");
+    }
+
+    for user in ["user-0", "user-1"] {
+        proxy
+            .send(&mail(3).auth(&zabbix.log_in(user, PASSWORD)))
+            .assert_problem(409, "caller-changed", "mismatch");
+    }
+    let recovered = proxy.send(&mail(4).auth(&session));
+    assert_eq!(
+        recovered.assert_replayed(200).json(),
+        json!({ "jsonrpc": "2.0", "id": 4, "result": { "serviceids": ["2"] } })
+    );
 
     let lock = zabbix.database.begin("LOCK services");
-    assert_eq!(zabbix.call("service.get", &session, json!({})), json!([]));
+    let search = rpc(1, "service.get", json!({})).auth(&session);
+    assert_eq!(proxy.send(&search).json()["error"]["code"], -32500);
     proxy
         .send(&shop)
         .assert_problem(409, "outcome-unknown", "unknown");
     drop(lock);
 
-    let rename = json!({ "serviceid": 2, "name": "store" });
-    zabbix.call("service.update", &session, rename);
+    let rename = json!({ "serviceid": 3, "name": "store" });
+    zabbix.call(rpc(1, "service.update", rename).auth(&session));
     proxy
         .send(&shop)
         .assert_problem(409, "outcome-unknown", "unknown");
 
     let record = admin::single_record(&proxy, "state=unknown");
-    let stamps = "SELECT description FROM services WHERE name <> 'mail'";
+    let stamps = "SELECT description FROM services WHERE name = 'store'";
     assert_eq!(zabbix.database.sql(stamps), record["stamp"]);
+    assert_eq!(zabbix.take_services(), ["web", "mail", "store"]);
 }

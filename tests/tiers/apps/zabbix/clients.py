@@ -1,8 +1,7 @@
 """Creates services with Zabbix's own client. Usage: clients.py URL USERS OPERATIONS INTERVAL_SECONDS PATIENCE_SECONDS
 
-Operation N belongs to the user N % USERS, and all users have the same keys. Every second user has API tokens instead of
-sessions. Each retry has a new credential. Meanwhile the user `other` creates a service every second. Prints a receipt
-for each operation as JSON.
+Operation N belongs to the user N % USERS. Every second user has an API token instead of a session. Meanwhile the user
+`other` creates a service every second. Prints a receipt for each operation as JSON.
 """
 
 import json
@@ -16,7 +15,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
 from functools import partial
 from http.client import HTTPException
-from itertools import cycle
 from typing import TypedDict, TypeVar
 from urllib.error import HTTPError
 
@@ -40,7 +38,7 @@ class Receipt(TypedDict):
 
 
 class AddKey(urllib.request.BaseHandler):
-    """zabbix_utils has no option for a header, but uses urllib's global opener. Later logins get the key too."""
+    """zabbix_utils has no option for a header, but uses urllib's global opener."""
 
     def http_request(self, request: urllib.request.Request) -> urllib.request.Request:
         if key := current_key.get(None):
@@ -64,11 +62,7 @@ def attempt(action: Callable[[], T]) -> T | None:
     return None
 
 
-def log_in(user: int) -> ZabbixAPI:
-    return log_in_as(f"user-{user}", with_token=user % 2 == 1)
-
-
-def log_in_as(name: str, *, with_token: bool) -> ZabbixAPI:
+def log_in(name: str, *, with_token: bool) -> ZabbixAPI:
     api = ZabbixAPI(url, user=name, password=PASSWORD)
     if with_token:
         (token_id,) = api.token.create(name=str(uuid.uuid4()))["tokenids"]
@@ -83,7 +77,7 @@ def create(api: ZabbixAPI, key: str, name: str) -> str:
 
 
 def key_of(number: int) -> str:
-    return f"service-{number // user_count}"
+    return f"00000000-0000-4000-8000-{number:012}"
 
 
 def name_of(number: int) -> str:
@@ -93,43 +87,38 @@ def name_of(number: int) -> str:
 
 def run_operation(number: int) -> Receipt:
     time.sleep(number * interval)
-    user, key, name = number % user_count, key_of(number), name_of(number)
+    api, key, name = logins[number % user_count], key_of(number), name_of(number)
 
     attempts = 1
-    service_id = attempt(lambda: create(first_logins[user], key, name))
-    while service_id is None:
+    while (service_id := attempt(partial(create, api, key, name))) is None:
         assert time.monotonic() < deadline, f"operation {number} did not finish"
         time.sleep(RETRY_DELAY_SECONDS)
         attempts += 1
-        service_id = attempt(lambda: create(log_in(user), key, name))
 
     return {"id": service_id, "name": name, "attempts": attempts}
 
 
-def send_other_traffic(logins: list[ZabbixAPI]) -> None:
-    """After each restart, oncegate must check the probe of both routes on a new service before it trusts a miss."""
-    for api in cycle(logins):
-        if finished.wait(1):
-            return
+def send_other_traffic(api: ZabbixAPI) -> None:
+    """After each restart, oncegate must check the probe on a new service before it trusts a miss."""
+    while not finished.wait(1):
         attempt(partial(create, api, str(uuid.uuid4()), "other"))
 
 
 urllib.request.install_opener(urllib.request.build_opener(AddKey))
-first_logins = [log_in(user) for user in range(user_count)]
-other_logins = [log_in_as("other", with_token=with_token) for with_token in (False, True)]
+logins = [log_in(f"user-{user}", with_token=user % 2 == 1) for user in range(user_count)]
+other = log_in("other", with_token=False)
 
 finished = threading.Event()
 with ThreadPoolExecutor(operations + 1) as pool:
-    other_traffic = pool.submit(send_other_traffic, other_logins)
+    other_traffic = pool.submit(send_other_traffic, other)
     try:
         receipts = list(pool.map(run_operation, range(operations)))
     finally:
         finished.set()
     other_traffic.result()
 
-# Every receipt could have been lost too, so each user logs in again and repeats all operations.
-last_logins = [log_in(user) for user in range(user_count)]
+# Every receipt could have been lost too, so each user repeats all operations.
 for number, receipt in enumerate(receipts):
-    assert create(last_logins[number % user_count], key_of(number), name_of(number)) == receipt["id"], number
+    assert create(logins[number % user_count], key_of(number), name_of(number)) == receipt["id"], number
 
 print(json.dumps(receipts))
