@@ -6,16 +6,21 @@ use std::{
     os::unix::fs::symlink,
     path::Path,
     process::{Command, Stdio},
+    sync::Mutex,
 };
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::{
+    scenarios::{outage_differences, run_directly, run_proxied},
     server::Server,
     support::{
         admin,
+        client::Req,
+        comparison::{Difference, assert_same_except},
         fault_relay::FaultRelay,
+        http1::Address,
         port::ReservedPort,
         proxy::Proxy,
         repo::{read_repo_file, repo_root},
@@ -23,63 +28,66 @@ use crate::{
     tools,
 };
 
+const EXAMPLE: &str = "docs/examples/xml-rpc.toml";
 const KEY: &str = "8e03978e-40d5-43dd-bc93-6894a57f9324";
 
-/// WordPress behind oncegate, with a relay between the client and oncegate.
+/// WordPress on its own MariaDB server, stopped on drop.
 struct Blog {
-    relay: FaultRelay,
-    proxy: Proxy,
-    _servers: [Server; 2],
-    _ports: [ReservedPort; 2],
+    server: Mutex<Option<Server>>,
+    port: ReservedPort,
+    _database: Server,
+    _database_port: ReservedPort,
     dir: TempDir,
 }
 
 impl Blog {
     fn start() -> Self {
-        let dir = TempDir::new().unwrap();
-        let (port, database_port) = (ReservedPort::new(), ReservedPort::new());
-        let url = format!("http://{}", port.address);
-
-        let database = start_database(dir.path(), &database_port);
+        let (dir, database_port) = (TempDir::new().unwrap(), ReservedPort::new());
         create_site(&dir.path().join("site"));
 
-        let php = || {
-            let mut php = tools::command("php");
-            php.env("WORDPRESS_DIR", dir.path())
-                .env("WORDPRESS_URL", &url);
-            php
-        };
-        tools::stdout(php().arg("../apps/wordpress/install.php"));
-
-        let mut server = php();
-        server.args(["-S", &port.address.to_string(), "-t"]);
-        server.arg(dir.path().join("site")).stderr(Stdio::null());
-        let server = Server::start(&mut server, port.address);
-
-        let proxy = Proxy::with_printed_file(&url, &read_repo_file("docs/examples/xml-rpc.toml"));
-        Self {
-            relay: FaultRelay::start(proxy.address().clone()),
-            proxy,
-            _servers: [server, database],
-            _ports: [port, database_port],
+        let blog = Self {
+            server: Mutex::default(),
+            port: ReservedPort::new(),
+            _database: start_database(dir.path(), &database_port),
+            _database_port: database_port,
             dir,
-        }
+        };
+        tools::stdout(blog.php().arg("../apps/wordpress/install.php"));
+        blog.restart(|| ());
+        blog
     }
 
-    /// Calls `method` with [`KEY`], and returns the line that `client.py` prints.
-    fn call(&self, method: &str, user: &str, password: &str, post: &Value) -> String {
-        let url = format!("http://{}/xmlrpc.php", self.relay.address());
-        let mut client = tools::python();
-        client.arg("../apps/wordpress/client.py");
-        client.args([&url, method, user, password, KEY, &post.to_string()]);
-        tools::stdout(&mut client).trim_end().to_owned()
+    fn url(&self) -> String {
+        format!("http://{}", self.port.address)
     }
 
-    /// Returns `post ID` for each post with `title`, directly from the database.
-    fn posts(&self, title: &str) -> Vec<String> {
+    fn php(&self) -> Command {
+        let mut php = tools::command("php");
+        php.env("WORDPRESS_DIR", self.dir.path())
+            .env("WORDPRESS_URL", self.url());
+        php
+    }
+
+    fn restart(&self, while_down: impl FnOnce()) {
+        let mut server = self.server.lock().unwrap();
+        *server = None;
+        while_down();
+
+        let mut php = self.php();
+        php.args(["-S", &self.port.address.to_string(), "-t"]);
+        php.arg(self.dir.path().join("site")).stderr(Stdio::null());
+        *server = Some(Server::start(&mut php, self.port.address));
+    }
+
+    fn start_proxy(&self) -> Proxy {
+        Proxy::with_printed_file(&self.url(), &read_repo_file(EXAMPLE))
+    }
+
+    /// Returns `column` of each post by Alice or Bob, directly from the database.
+    fn posts(&self, column: &str) -> Vec<String> {
         let query = format!(
-            "SELECT concat('post ', ID) FROM wp_posts \
-             WHERE post_title = '{title}' AND post_type <> 'revision'"
+            "SELECT {column} FROM wp_posts \
+             WHERE post_author > 1 AND post_type <> 'revision' ORDER BY ID"
         );
         let mut mariadb = tools::command("mariadb");
         mariadb.args(["--no-defaults", "--skip-column-names", "--socket"]);
@@ -88,6 +96,22 @@ impl Blog {
         let rows = tools::stdout(mariadb.args(["wordpress", "--execute", &query]));
         rows.lines().map(str::to_owned).collect()
     }
+}
+
+/// Calls `method` as Alice with [`KEY`], and returns the line that `client.py` prints.
+fn call(address: &Address, method: &str, post: &Value) -> String {
+    let url = format!("http://{}/xmlrpc.php", address.tcp());
+    let mut client = tools::python();
+    client.arg("../apps/wordpress/client.py");
+    client.args([
+        &url,
+        method,
+        "alice",
+        "alice-secret",
+        KEY,
+        &post.to_string(),
+    ]);
+    tools::stdout(&mut client).trim_end().to_owned()
 }
 
 /// Starts MariaDB without accounts, so that it needs no installation.
@@ -130,26 +154,40 @@ fn create_site(site: &Path) {
 }
 
 #[test]
-fn wrong_password_gets_no_replay_and_does_not_use_up_the_key() {
+fn application_sees_the_same_through_oncegate() {
+    let script = || {
+        let mut python = tools::python();
+        python.arg("../apps/wordpress/application.py");
+        python
+    };
+    let once = "success capitals decline renewed guest API store duplicate";
+
     let blog = Blog::start();
-    let news = json!({ "post_title": "News" });
-    let post = |user, password| blog.call("wp.newPost", user, password, &news);
+    let api = Address::Tcp(blog.port.address);
+    let direct = run_directly(script(), &api, &|while_down| blog.restart(while_down));
+    assert_eq!(
+        blog.posts("post_title").join(" "),
+        format!("{once} duplicate duplicate")
+    );
 
-    assert_eq!(post("alice", "wrong"), "fault 403");
-    assert_eq!(post("alice", ""), "fault 403");
-    let created = post("alice", "alice-secret");
+    let blog = Blog::start();
+    let (api, file) = (Address::Tcp(blog.port.address), read_repo_file(EXAMPLE));
+    let proxied = run_proxied(
+        script(),
+        &api,
+        &|while_down| blog.restart(while_down),
+        &file,
+    );
+    assert_eq!(blog.posts("post_title").join(" "), once);
 
-    for (user, password) in [
-        ("alice", "wrong"),
-        ("alice", ""),
-        ("bob", "alice-secret"),
-        ("bob", "bob-secret"),
-    ] {
-        assert_eq!(post(user, password), "status 409 mismatch", "{user}");
-    }
-
-    assert_eq!(post("alice", "alice-secret"), created);
-    assert_eq!(blog.posts("News"), [created]);
+    let ids = blog.posts("ID");
+    let [api, store] = outage_differences([json!(ids[5]), json!(ids[6])], &json!(["success"]));
+    let duplicate = Difference {
+        scenario: "duplicate",
+        proxied: json!([vec![ids[7].as_str(); 2], vec!["status 409"; 5]].concat()),
+        reason: "a retry gets the replay, but not with another password or as another user",
+    };
+    assert_same_except(&direct, &proxied, &[api, store, duplicate]);
 }
 
 #[test]
@@ -159,14 +197,16 @@ fn clients_own_retry_after_a_lost_response_gets_the_post() {
         ("metaWeblog.newPost", json!({ "title": "News" })),
     ] {
         let blog = Blog::start();
+        let proxy = blog.start_proxy();
+        let relay = FaultRelay::start(proxy.address().clone());
 
         // The client repeats a call once if its connection closes.
-        blog.relay.lose_reply_to(b"newPost");
-        let created = blog.call(method, "alice", "alice-secret", &news);
+        relay.lose_reply_to(b"newPost");
+        let created = call(&Address::Tcp(relay.address()), method, &news);
 
-        assert_eq!(blog.relay.lost_replies(), 1);
-        assert_eq!(blog.posts("News"), [created]);
-        blog.proxy.expect_no_problem();
+        assert_eq!(relay.lost_replies(), 1);
+        assert_eq!(blog.posts("concat('post ', ID)"), [created]);
+        proxy.expect_no_problem();
     }
 }
 
@@ -180,21 +220,40 @@ fn failure_after_a_change_waits_for_an_operator() {
         (missing_category, "fault 403", "Auto Draft"),
     ] {
         let blog = Blog::start();
-        let post = || blog.call("wp.newPost", "alice", "alice-secret", &content);
+        let proxy = blog.start_proxy();
+        let post = || call(proxy.address(), "wp.newPost", &content);
 
         assert_eq!(post(), failure);
         assert_eq!(post(), "status 409 unknown");
 
-        admin::single_record(&blog.proxy, "state=unknown");
-        assert_eq!(blog.posts(saved_title).len(), 1);
+        admin::single_record(&proxy, "state=unknown");
+        assert_eq!(blog.posts("post_title"), [saved_title]);
     }
 }
 
+/// XML-RPC takes a value without a type for a string, and some clients send it so.
 #[test]
-fn other_method_with_a_key_is_refused() {
+fn password_without_a_type_is_compared_too() {
     let blog = Blog::start();
+    let proxy = blog.start_proxy();
+    let post = |user: &str, password: &str| {
+        let content =
+            "<struct><member><name>post_title</name><value>News</value></member></struct>";
+        let params = ["1", user, password, content]
+            .map(|value| format!("<param><value>{value}</value></param>"))
+            .concat();
+        let body = format!(
+            "<methodCall><methodName>wp.newPost</methodName><params>{params}</params></methodCall>"
+        );
+        let request = Req::new("POST", "/xmlrpc.php").header("Content-Type", "text/xml");
+        proxy.send(&request.key(KEY).body(body))
+    };
 
-    let result = blog.call("wp.newPage", "alice", "alice-secret", &json!({}));
+    post("alice", "wrong").assert_released(200);
+    post("alice", "alice-secret").assert_executed(200);
+    post("alice", "alice-secret").assert_replayed(200);
+    post("alice", "wrong").assert_problem(422, "key-reused", "mismatch");
+    post("bob", "bob-secret").assert_problem(422, "key-reused", "mismatch");
 
-    assert_eq!(result, "status 400 not-executed");
+    assert_eq!(blog.posts("post_title"), ["News"]);
 }
