@@ -13,10 +13,11 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import parse_qsl, unquote
 
 # The other values are compared too, because a key can be used again after its record has expired.
-# oncegate trims XML text, but the API may have stored the whitespace.
+# oncegate trims XML text, but the API may have stored the whitespace. It may also have changed the case of a UUID.
 # The status is no filter, or a pending transfer would be made again. It only puts a paid retry before a declined one.
 QUERY = """SELECT id, owner, status FROM transfers
-    WHERE trim(request_id, char(9, 10, 13, 32)) = ? AND trim(recipient, char(9, 10, 13, 32)) = ? AND amount = ?
+    WHERE lower(trim(request_id, char(9, 10, 13, 32))) = lower(?)
+    AND trim(recipient, char(9, 10, 13, 32)) = ? AND amount = ?
     ORDER BY status = 'paid' DESC"""
 RESPONSE = """<s:Envelope xmlns:s="http://schemas.xmlsoap.org/soap/envelope/"><s:Body>\
 <TransferResponse xmlns="urn:bank"><TransferResult>{:d}</TransferResult></TransferResponse>\

@@ -11,10 +11,12 @@ use crate::{
     bank::gunicorn,
     faults::{App, Lock, START_TIMEOUT, wait_until_up},
     process_group::ProcessGroup,
+    scenarios::{outage_differences, run_directly, run_proxied},
     send_with_retries,
     server::Server,
     support::{
         client::{Req, Response, parallel},
+        comparison::{Difference, assert_same_except},
         http1::Address,
         port::ReservedPort,
         repo::{read_repo_file, repo_root},
@@ -122,20 +124,74 @@ impl App for Service {
 /// Precedes the operation's number in the keys of `soap_clients.py`.
 const SOAP_KEY_PREFIX: &str = "00000000-0000-4000-8000-";
 
+/// The SOAP service with the example's lookup service.
+struct SoapBank {
+    service: Service,
+    /// The example, with the lookup service's address.
+    file: String,
+    _lookup: Server,
+    _port: ReservedPort,
+}
+
+impl SoapBank {
+    fn start() -> Self {
+        let (service, port) = (Service::start("soap_bank"), ReservedPort::new());
+        let mut users = tools::python();
+        users.arg("../apps/soap_users.py").arg(service.database());
+        tools::stdout(users.args(["alice", "bob"]));
+
+        let mut lookup = tools::python();
+        lookup
+            .arg(repo_root().join("docs/examples/lookup_service.py"))
+            .arg(service.database())
+            .arg(port.address.port().to_string());
+        let file = read_repo_file("docs/examples/soap.toml");
+
+        Self {
+            service,
+            file: file.replace("127.0.0.1:9500", &port.address.to_string()),
+            _lookup: Server::start(&mut lookup, port.address),
+            _port: port,
+        }
+    }
+}
+
+#[test]
+fn soap_application_sees_the_same_through_oncegate() {
+    let script = || {
+        let mut python = tools::python();
+        python.arg("../apps/soap_application.py");
+        python
+    };
+
+    let service = Service::start("soap_bank");
+    let restart = |while_down: &mut dyn FnMut()| service.restart(while_down);
+    let direct = run_directly(script(), &service.address(), &restart);
+    assert_eq!(service.rows("transfers", "true").len(), 10);
+
+    let bank = SoapBank::start();
+    let restart = |while_down: &mut dyn FnMut()| bank.service.restart(while_down);
+    let proxied = run_proxied(script(), &bank.service.address(), &restart, &bank.file);
+
+    let [api, store] = outage_differences([json!(6), json!(7)], &json!(1050));
+    let guest = Difference {
+        scenario: "guest",
+        proxied: json!(["status 400", 5]),
+        reason: "a client without a password may have a credential that oncegate cannot see",
+    };
+    let duplicate = Difference {
+        scenario: "duplicate",
+        proxied: json!([8, 8, "status 409"]),
+        reason: "a retry gets the replay, but not as another user",
+    };
+    assert_same_except(&direct, &proxied, &[api, store, guest, duplicate]);
+    assert_eq!(bank.service.rows("transfers", "true").len(), 8);
+}
+
 #[test]
 fn every_soap_transfer_is_made_exactly_once() {
-    let (service, port) = (Service::start("soap_bank"), ReservedPort::new());
-    let mut users = tools::python();
-    users.arg("../apps/soap_users.py").arg(service.database());
-    tools::stdout(users.args(["alice", "bob"]));
-
-    let mut lookup = tools::python();
-    lookup
-        .arg(repo_root().join("docs/examples/lookup_service.py"))
-        .arg(service.database());
-    let _lookup = Server::start(lookup.arg(port.address.port().to_string()), port.address);
-    let file = read_repo_file("docs/examples/soap.toml");
-    let deployment = service.deploy(&file.replace("127.0.0.1:9500", &port.address.to_string()));
+    let bank = SoapBank::start();
+    let deployment = bank.service.deploy(&bank.file);
 
     let mut clients = tools::python();
     clients.args([

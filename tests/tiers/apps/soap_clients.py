@@ -6,7 +6,6 @@ Each of hers is then repeated with a wrong password, and with a digest of the ri
 WS-Addressing `MessageID`.
 """
 
-import contextlib
 import json
 import sys
 import threading
@@ -85,18 +84,7 @@ def other_traffic():
     assert refusals
 
 
-def correct_a_password():
-    key = str(uuid.uuid4())
-    with contextlib.suppress(zeep.exceptions.Fault):
-        stranger.Transfer(key, "carol", 1050)
-        raise AssertionError("the wrong password was accepted")
-
-    row = bob.Transfer(key, "carol", 1050)
-    assert bob.Transfer(key, "carol", 1050) == row
-
-
 alice, bob, stranger = connect("alice", "alice"), connect("bob", "bob"), connect("bob", "wrong")
-correct_a_password()
 
 finished = threading.Event()
 with ThreadPoolExecutor(operations + 1) as pool:

@@ -304,6 +304,97 @@ fn standard_fault_for_a_wrong_password_releases_the_key() {
     assert_eq!(api.executions_total(), 1);
 }
 
+/// Returns a fault in SOAP 1.1 and 1.2, as Apache CXF 4.2 writes it with the status 500. The source
+/// is its `Soap11FaultOutInterceptor`, `Soap12FaultOutInterceptor` and `WSS4JUtils`.
+fn cxf_faults(wss4j_code: Option<&str>, text: &str) -> [String; 2] {
+    let (code, subcode) = match wss4j_code {
+        Some(name) => {
+            let value = format!(r#"xmlns:ns1="http://ws.apache.org/wss4j">ns1:{name}"#);
+            (
+                format!("<faultcode {value}</faultcode>"),
+                format!("<soap:Subcode><soap:Value {value}</soap:Value></soap:Subcode>"),
+            )
+        }
+        None => (
+            "<faultcode>soap:Client</faultcode>".to_owned(),
+            String::new(),
+        ),
+    };
+    let soap_1_1 = format!("{code}<faultstring>{text}</faultstring>");
+    let soap_1_2 = format!(
+        "<soap:Code><soap:Value>soap:Sender</soap:Value>{subcode}</soap:Code>\
+         <soap:Reason><soap:Text xml:lang=\"en\">{text}</soap:Text></soap:Reason>"
+    );
+
+    [
+        ("http://schemas.xmlsoap.org/soap/envelope/", soap_1_1),
+        ("http://www.w3.org/2003/05/soap-envelope", soap_1_2),
+    ]
+    .map(|(namespace, fault)| {
+        format!(
+            "<soap:Envelope xmlns:soap=\"{namespace}\"><soap:Body>\
+             <soap:Fault>{fault}</soap:Fault></soap:Body></soap:Envelope>"
+        )
+    })
+}
+
+#[test]
+fn cxf_releases_the_key_for_a_refused_request_but_not_for_an_unsigned_response() {
+    let refusals = cxf_faults(
+        Some("SecurityError"),
+        "A security error was encountered when verifying the message",
+    );
+    // `WSS4JOutInterceptor` raises this after the operation has run.
+    let failures = cxf_faults(None, "Security processing failed.");
+
+    for (refusal, failure) in refusals.into_iter().zip(failures) {
+        let api = Upstream::start(Script::on_request(move |exchange| {
+            let mut fault = &refusal;
+            if String::from_utf8_lossy(&exchange.request.body.bytes).contains(ALICE) {
+                exchange.execute();
+                fault = &failure;
+            }
+            exchange.respond(500, &[("Content-Type", "text/xml")], fault.as_bytes());
+        }));
+        let no_lookup_service = ReservedPort::new();
+        let route =
+            printed_route().replace("127.0.0.1:9500", &no_lookup_service.address.to_string());
+        let proxy = Proxy::builder(&api).route(&route).start();
+
+        proxy
+            .send(&transfer_with(WRONG_PASSWORD, &key(1), 1, "a"))
+            .assert_released(500);
+        proxy
+            .send(&transfer(&key(1), 1, "b"))
+            .assert_marked(500, "unknown");
+        proxy
+            .send(&transfer(&key(1), 1, "c"))
+            .assert_problem(409, "outcome-unknown", "unknown");
+
+        assert_eq!(api.executions_total(), 1);
+    }
+}
+
+#[test]
+fn key_in_capitals_is_found_although_the_api_stores_it_in_lower_case() {
+    let deployment = Deployment::start(&key(3));
+    let proxy = &deployment.proxy;
+    proxy.send(&transfer(&key(1), 1, "a")).assert_executed(200);
+    let checks = "oncegate_probe_checks_total{route=\"transfer\",verdict=\"executed\"}";
+    proxy.wait_until("a check has passed", || {
+        Scrape::fetch(proxy).get(checks) > 0.0
+    });
+
+    let request = transfer(&key(2).to_uppercase(), 1, "fail-after");
+    proxy.send(&request).assert_marked(500, "unknown");
+    let update = "UPDATE transfers SET request_id = lower(request_id)";
+    deployment.database.execute_batch(update).unwrap();
+
+    let replay = proxy.send(&request).assert_replayed(200).text();
+    assert!(replay.contains("<TransferResult>3<"), "{replay}");
+    assert_eq!(deployment.api.executions_total(), 2);
+}
+
 #[test]
 fn basic_and_saml_clients_get_replays_with_the_scope_from_the_comment() {
     let basic = |secret: &str| {
