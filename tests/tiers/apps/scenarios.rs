@@ -5,6 +5,8 @@ use std::{
     fs,
     io::{BufRead, BufReader, Lines, Write},
     process::{ChildStdin, ChildStdout, Command, Stdio},
+    thread,
+    time::{Duration, Instant},
 };
 
 use serde_json::{Value, json};
@@ -12,7 +14,7 @@ use serde_json::{Value, json};
 use crate::support::{
     comparison::Difference,
     encryption::write_key_files,
-    http1::Address,
+    http1::{Address, DEADLINE},
     proxy::{Proxy, ProxyBuilder},
     redis::RedisServer,
     repo::repo_root,
@@ -23,7 +25,7 @@ pub(crate) type Restart<'a> = &'a dyn Fn(&mut dyn FnMut());
 
 /// Returns what `script` saw from the API alone.
 pub(crate) fn run_directly(script: Command, api: &Address, restart: Restart) -> Value {
-    run(script, api, restart, |while_down| while_down())
+    run(script, api, api, restart, |while_down| while_down())
 }
 
 /// Returns what `script` saw through oncegate, which has the configuration `file` and uses Redis.
@@ -40,7 +42,7 @@ pub(crate) fn run_proxied(script: Command, api: &Address, restart: Restart, file
     let proxy = Proxy::spawn_with(&config, &args);
     proxy.wait_ready();
 
-    run(script, proxy.address(), restart, |while_down| {
+    run(script, proxy.address(), api, restart, |while_down| {
         redis.kill();
         proxy.wait_not_ready();
         while_down();
@@ -69,12 +71,13 @@ pub(crate) fn outage_differences(results: [Value; 2], read: &Value) -> [Differen
 
 fn run(
     mut script: Command,
-    address: &Address,
+    target: &Address,
+    api: &Address,
     restart_api: Restart,
     mut restart_store: impl FnMut(&mut dyn FnMut()),
 ) -> Value {
     let mut child = script
-        .arg(format!("http://{}", address.tcp()))
+        .arg(format!("http://{}", target.tcp()))
         .env("PYTHONPATH", repo_root().join("tests/tiers/apps"))
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -87,7 +90,10 @@ fn run(
 
     let seen = loop {
         match pipes.read_line().as_str() {
-            "stop API" => restart_api(&mut || pipes.continue_until("start API")),
+            "stop API" => restart_api(&mut || {
+                wait_until_closed(api);
+                pipes.continue_until("start API");
+            }),
             "stop store" => restart_store(&mut || pipes.continue_until("start store")),
             result => break serde_json::from_str(result).unwrap(),
         }
@@ -96,6 +102,15 @@ fn run(
 
     assert!(child.wait().unwrap().success());
     seen
+}
+
+/// The workers of a killed server can keep its socket open for a moment.
+fn wait_until_closed(api: &Address) {
+    let started = Instant::now();
+    while api.connect().is_ok() {
+        assert!(started.elapsed() < DEADLINE, "the API still listens");
+        thread::sleep(Duration::from_millis(20));
+    }
 }
 
 struct Pipes {
