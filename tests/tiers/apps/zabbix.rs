@@ -60,7 +60,11 @@ impl Zabbix {
         // These are the IDs of "User role", "Admin role" and "Zabbix administrators" in a new
         // database.
         let (user_role, admin_role, group) = (1, 2, json!({ "usrgrpid": 7 }));
-        let user = |name: &str, role: u32| json!({ "username": name, "passwd": PASSWORD, "roleid": role, "usrgrps": [group] });
+        let user = |name: &str, role: u32| {
+            json!({
+                "username": name, "passwd": PASSWORD, "roleid": role, "usrgrps": [group]
+            })
+        };
         let users = (0..USERS)
             .map(|number| user(&format!("user-{number}"), admin_role))
             .chain([user("other", admin_role), user("viewer", user_role)]);
