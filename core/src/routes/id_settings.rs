@@ -33,8 +33,8 @@ use crate::idempotency::{
     HashKey, Policy,
     identity::digest::Digest,
     policy::{
-        AuthorizeRequest, CallerHeaders, FingerprintRules, ForwardAuth, KeyRules, KeySource,
-        ReplayRules, ScopeRules,
+        AuthorizeRequest, BodyFormat, CallerHeaders, FingerprintRules, ForwardAuth, KeyRules,
+        KeySource, ReplayRules, ScopeRules,
     },
 };
 
@@ -221,6 +221,12 @@ fn add_fingerprint(rules: &mut Values, fingerprint: &FingerprintRules) {
     set(rules, "fingerprint.body", [body]);
     set(rules, "fingerprint.ignore", sorted(ignore));
     set(rules, "fingerprint.headers", sorted(headers));
+
+    // A release that takes `*` only for a name derives other IDs from the same pointers.
+    let mut segments = ignore.iter().flat_map(|pointer| pointer.split('/'));
+    if *body == BodyFormat::Json && segments.any(|segment| segment == "*") {
+        set(rules, "* in fingerprint.ignore", ["each element"]);
+    }
 }
 
 /// The name under which a matcher lists the routes that take some of its requests and have other

@@ -249,7 +249,7 @@ pub(in crate::config) struct Fingerprint {
     #[schemars(extend("default" = "auto"))]
     pub(in crate::config) body: Located<BodyFormat>,
     /// Parts of the body that the comparison ignores. They are JSON Pointers for `json`, paths for
-    /// `xml`, and field names for `form`.
+    /// `xml`, and field names for `form`. In a JSON array, `*` is each element.
     pub(in crate::config) ignore: List<String>,
     /// Headers to compare in addition to `Content-Type` and `Content-Encoding`.
     pub(in crate::config) headers: List<HeaderName>,

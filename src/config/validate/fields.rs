@@ -75,10 +75,24 @@ fn covers_body_field(fingerprint: &Fingerprint, field: &FieldSource) -> bool {
 
 /// Returns whether `entry` of `fingerprint.ignore` names `field`, or something that contains it.
 pub(super) fn is_ignored_by(field: &FieldSource, entry: &str) -> bool {
-    if let FieldSource::Xml(path) = field {
-        return is_within(&without_first(path.as_str()), &without_first(entry));
+    use FieldSource::{Body, Form, Header, Json, Query, Xml};
+
+    match field {
+        Xml(path) => is_within(&without_first(path.as_str()), &without_first(entry)),
+        Json(pointer) => {
+            let mut segments = pointer.as_str().split('/');
+            entry.split('/').all(|ignored| {
+                let matches = |segment| segment == ignored || (ignored == "*" && is_index(segment));
+                segments.next().is_some_and(matches)
+            })
+        }
+        Header(_) | Query(_) | Form(_) | Body => is_within(field.name(), entry),
     }
-    is_within(field.name(), entry)
+}
+
+/// Returns whether a segment of a JSON Pointer may select an element of an array.
+pub(super) fn is_index(segment: &str) -> bool {
+    segment.parse::<usize>().is_ok()
 }
 
 /// Removes each `[1]` from an XML path, because `/a/b[1]` and `/a/b` can be the same element.

@@ -7,7 +7,7 @@ use oncegate_core::idempotency::{
     policy::{Anonymous, BodyFormat, KeyRules, KeySource, Uniqueness},
 };
 
-use super::fields::{is_within, reads_field, without_first};
+use super::fields::{is_ignored_by, is_index, is_within, reads_field, without_first};
 use crate::config::{
     file::{ConfigFile, Fingerprint, Rules},
     sink::Sink,
@@ -185,6 +185,10 @@ fn is_in_ignored_array(field: &FieldSource, fingerprint: &Fingerprint) -> bool {
     let ignored = &fingerprint.ignore.value;
     let contains_array = |entry: &str| match field {
         FieldSource::Xml(_) => is_within(array, &without_first(entry)),
+        // An entry that covers the field through a `*` covers it in the other elements too.
+        FieldSource::Json(pointer) if !is_within(pointer.as_str(), entry) => {
+            is_ignored_by(field, entry)
+        }
         FieldSource::Header(_)
         | FieldSource::Json(_)
         | FieldSource::Form(_)
@@ -205,7 +209,7 @@ fn outermost_array(pointer: &str) -> Option<&str> {
     for (offset, _) in pointer.match_indices('/') {
         let after_slash = &pointer[offset + 1..];
         let segment = after_slash.split('/').next().unwrap_or(after_slash);
-        if segment.parse::<usize>().is_ok() {
+        if is_index(segment) {
             return Some(&pointer[..offset]);
         }
     }
@@ -453,6 +457,11 @@ mod tests {
                 "body = 'json', ignore = ['/event', '/events/0/time']",
                 false,
             ),
+            ("'json:/0/id'", "body = 'json', ignore = ['/*']", true),
+            ("'json:/0/id'", "body = 'json', ignore = ['/*/id']", true),
+            ("'json:/0/id'", "body = 'json', ignore = ['/0/id']", false),
+            ("'json:/0/id'", "body = 'json', ignore = ['/*/at']", false),
+            ("'json:/a/0'", "body = 'json', ignore = ['/*']", false),
             ("'json:/events/0/id'", "body = 'raw'", false),
             ("'json:/v2/id'", "body = 'none'", false),
         ] {

@@ -16,7 +16,7 @@ use oncegate_core::{
 };
 
 use super::{
-    fields::{is_ignored_by, without_first},
+    fields::{is_ignored_by, is_index, without_first},
     jwt_section::first_claim,
 };
 use crate::{
@@ -210,9 +210,9 @@ fn check_when(file: &ConfigFile, settings: &Settings, overlaps: &Overlaps<'_>, s
         .routes
         .enforcing()
         .flat_map(|route| &route.policy.fingerprint.ignore);
-    let ignored: HashSet<String> = entries.map(|entry| without_first(entry)).collect();
+    let ignored: HashSet<String> = entries.map(|entry| without_positions(entry)).collect();
     let may_be_ignored = |field: &FieldSource| {
-        let path = without_first(field.name());
+        let path = without_positions(field.name());
         let mut ancestors = path.match_indices('/').map(|(end, _)| &path[..end]);
         ignored.contains(&path) || ancestors.any(|ancestor| ignored.contains(ancestor))
     };
@@ -239,6 +239,13 @@ fn check_when(file: &ConfigFile, settings: &Settings, overlaps: &Overlaps<'_>, s
             }
         }
     }
+}
+
+/// Gives one spelling to the paths that may select the same element.
+fn without_positions(path: &str) -> String {
+    let path = without_first(path);
+    let segments = path.split('/');
+    Vec::from_iter(segments.map(|segment| if is_index(segment) { "*" } else { segment })).join("/")
 }
 
 fn ignores_field(route: &Route, field: &FieldSource) -> bool {

@@ -308,6 +308,7 @@ fn warns_once_about_a_star_in_any_name() {
         "key.sources = [['form:a', 'json:/*/id']]",
         "scope = ['query:token*']",
         "fingerprint = { body = 'form', ignore = ['utm_*'] }",
+        "fingerprint = { body = 'json', ignore = ['/*/utm_*'] }",
         "fingerprint.headers = ['X-*']",
         "reference = ['json:/items/*/sku']",
         "stamp = 'json:/*/id'",
@@ -321,6 +322,18 @@ fn warns_once_about_a_star_in_any_name() {
             warning.contains("`*` is not a wildcard"),
             "{line}: {warning}"
         );
+    }
+}
+
+#[test]
+fn warns_about_a_star_for_whole_elements_but_not_for_their_members() {
+    let ignoring =
+        |pointer: &str| format!("{ROUTE}fingerprint = {{ body = 'json', ignore = ['{pointer}'] }}");
+
+    assert_no_warnings(&ignoring("/*/events/*/delivery"));
+    for pointer in ["/*", "/*/events/*"] {
+        let warning = only_warning(&ignoring(pointer));
+        assert!(warning.contains("a final `*`"), "{warning}");
     }
 }
 

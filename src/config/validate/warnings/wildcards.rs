@@ -1,9 +1,11 @@
-//! Warnings about a `*` that was probably meant as a wildcard, but only matches itself.
+//! Warnings about a `*` that probably matches less, or more, than was meant.
 
 use std::fmt::Display;
 
+use oncegate_core::idempotency::policy::BodyFormat;
+
 use crate::config::{
-    file::{ConfigFile, Probe, Rules},
+    file::{ConfigFile, Fingerprint, Probe, Rules},
     sink::Sink,
     validate::key_sources,
     value::{List, Span},
@@ -51,7 +53,7 @@ fn check_rules(rules: &Rules, file: &ConfigFile, sink: &mut Sink) {
 
     check_list(&key_sources::effective(rules, file), sink);
     check_list(&rules.scope, sink);
-    check_list(&rules.fingerprint.ignore, sink);
+    check_ignore(&rules.fingerprint, sink);
     check_list(&rules.fingerprint.headers, sink);
     check_list(&rules.reference, sink);
     check_list(&rules.replay.drop_headers, sink);
@@ -63,6 +65,27 @@ fn check_rules(rules: &Rules, file: &ConfigFile, sink: &mut Sink) {
     }
     if let Some(stamp) = &rules.stamp.value {
         check_name(stamp.0.name(), &rules.stamp.span, sink);
+    }
+}
+
+/// In these JSON Pointers, and in no others, the segment `*` is each element of an array.
+fn check_ignore(fingerprint: &Fingerprint, sink: &mut Sink) {
+    if fingerprint.body.value != BodyFormat::Json {
+        return check_list(&fingerprint.ignore, sink);
+    }
+
+    for entry in &fingerprint.ignore.value {
+        let mut segments = entry.value.split('/');
+        if segments.any(|segment| segment != "*" && segment.contains('*')) {
+            let hint = "write the exact name, or list each one; only a whole segment `*` is each \
+                        element of an array";
+            sink.warning(entry.span.clone(), MESSAGE).hint(hint);
+        } else if entry.value.ends_with("/*") {
+            let message = "a final `*` ignores each element, so any arrays of one length match";
+            let hint = "name the member that changes, as in `/events/*/sent_at`; in an object, \
+                        `*` is only a name";
+            sink.warning(entry.span.clone(), message).hint(hint);
+        }
     }
 }
 

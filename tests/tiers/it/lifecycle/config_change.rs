@@ -55,7 +55,7 @@ fn each_setting_is_refused_by_a_reload_and_at_startup() {
         FORWARD_AUTH.replace("/me", "/you"),
     );
 
-    let cases: [(&[&str], &[&str], &str); 12] = [
+    let cases: [(&[&str], &[&str], &str); 13] = [
         (&[], &[PARTNER], "scope"),
         (&[PARTNER], &[], "scope"),
         (&[], &["key.header = \"X-Request-Key\""], "key.sources"),
@@ -66,6 +66,11 @@ fn each_setting_is_refused_by_a_reload_and_at_startup() {
             &[hash],
             &[hash, "fingerprint.body = \"json\""],
             "fingerprint.body",
+        ),
+        (
+            &[hash],
+            &[hash, "fingerprint = { body = 'json', ignore = ['/*/a'] }"],
+            "* in fingerprint.ignore",
         ),
         (&[FORWARD_AUTH], &[&other_field], "forward_auth.identity"),
         (&[FORWARD_AUTH], &[&other_path], "forward_auth.request"),

@@ -5,8 +5,11 @@
 //! members, trailing text, a byte order mark or excessive nesting has no canonical form and is
 //! compared raw.
 
+mod ignored;
+
 use std::ops::RangeInclusive;
 
+use self::ignored::Ignored;
 use crate::idempotency::message::JsonPointer;
 
 /// Maximum nesting of arrays and objects, which bounds the recursion.
@@ -29,14 +32,11 @@ const HIGH_SURROGATES: RangeInclusive<u32> = 0xD800..=0xDBFF;
 /// Frozen: see `docs/upgrading.md`.
 const LOW_SURROGATES: RangeInclusive<u32> = 0xDC00..=0xDFFF;
 
-/// The segments of a JSON Pointer that lead from the current value to an ignored one. An empty
-/// path selects the current value itself.
-type Path<'p> = &'p [String];
-
 /// Returns the canonical form of `body`, or `None` if it has none.
 ///
 /// Members and array elements at the JSON Pointers in `ignore` are omitted, but must still be valid
-/// JSON. Invalid pointers have no effect.
+/// JSON. Invalid pointers have no effect. In an array, the segment `*` is each element. A final `*`
+/// turns each into `null`, so the array keeps its length.
 ///
 /// The output is an unambiguous encoding for hashing, not JSON. Each value starts with a tag: a
 /// bracket, [`STRING_TAG`], [`NUMBER_TAG`] or the first letter of a literal. A number ends at the
@@ -46,26 +46,25 @@ pub(super) fn canonical(body: &[u8], ignore: &[String]) -> Option<Vec<u8>> {
     // The encoding is checked once here, so the rest of the code can work on bytes.
     str::from_utf8(body).ok()?;
 
-    let pointers: Vec<JsonPointer> = ignore
+    let mut pointers: Vec<JsonPointer> = ignore
         .iter()
         .filter_map(|text| JsonPointer::parse(text).ok())
         .collect();
-    let ignored: Vec<Path<'_>> = pointers.iter().map(JsonPointer::segments).collect();
+    let ignored = Ignored::at_root(&mut pointers);
 
     let mut reader = Canonicalizer {
         rest: body,
         out: Vec::with_capacity(body.len() + 1),
         sorted: Vec::new(),
     };
-    let root_depth = 0;
-    reader.read_value(root_depth, &ignored)?;
+    reader.read_value(&ignored)?;
     reader.skip_whitespace();
     if !reader.rest.is_empty() {
         return None;
     }
 
     // The empty pointer ignores the whole document.
-    if selects_current_value(&ignored) {
+    if ignored.has_value() {
         reader.out.clear();
     }
     Some(reader.out)
@@ -89,12 +88,12 @@ struct Member {
 }
 
 impl Canonicalizer<'_> {
-    fn read_value(&mut self, depth: usize, ignored: &[Path<'_>]) -> Option<()> {
+    fn read_value(&mut self, ignored: &Ignored<'_>) -> Option<()> {
         self.skip_whitespace();
 
         match self.rest.first()? {
-            b'{' if depth < MAX_DEPTH => self.read_object(depth, ignored),
-            b'[' if depth < MAX_DEPTH => self.read_array(depth, ignored),
+            b'{' if ignored.depth < MAX_DEPTH => self.read_object(ignored),
+            b'[' if ignored.depth < MAX_DEPTH => self.read_array(ignored),
             b'"' => self.read_string(),
             b'-' | b'0'..=b'9' => self.read_number(),
             b't' => self.read_literal(b"true"),
@@ -104,7 +103,7 @@ impl Canonicalizer<'_> {
         }
     }
 
-    fn read_object(&mut self, depth: usize, ignored: &[Path<'_>]) -> Option<()> {
+    fn read_object(&mut self, ignored: &Ignored<'_>) -> Option<()> {
         self.expect(b'{')?;
         self.out.push(b'{');
         let start = self.out.len();
@@ -113,7 +112,7 @@ impl Canonicalizer<'_> {
         self.skip_whitespace();
         let mut has_more = self.rest.first() != Some(&b'}');
         while has_more {
-            members.push(self.read_member(depth, ignored)?);
+            members.push(self.read_member(ignored)?);
             has_more = self.accept(b',');
         }
         self.expect(b'}')?;
@@ -125,7 +124,7 @@ impl Canonicalizer<'_> {
 
     /// Reads a member's name and value. An ignored member is written too, so that `sort_members`
     /// can detect a repetition before it removes the member.
-    fn read_member(&mut self, depth: usize, ignored: &[Path<'_>]) -> Option<Member> {
+    fn read_member(&mut self, ignored: &Ignored<'_>) -> Option<Member> {
         let start = self.out.len();
         self.skip_whitespace();
         self.read_string()?;
@@ -133,16 +132,16 @@ impl Canonicalizer<'_> {
 
         // The name lies between `STRING_TAG` and `STRING_END`.
         let name = self.out.get(start + 1..value_start - 1)?;
-        let ignored_in_member = descend(ignored, |segment| segment.as_bytes() == name);
+        let ignored_in_member = ignored.member(name);
 
         self.expect(b':')?;
-        self.read_value(depth + 1, &ignored_in_member)?;
+        self.read_value(&ignored_in_member)?;
 
         Some(Member {
             start,
             value_start,
             end: self.out.len(),
-            is_ignored: selects_current_value(&ignored_in_member),
+            is_ignored: ignored_in_member.has_value(),
         })
     }
 
@@ -177,7 +176,7 @@ impl Canonicalizer<'_> {
         Some(())
     }
 
-    fn read_array(&mut self, depth: usize, ignored: &[Path<'_>]) -> Option<()> {
+    fn read_array(&mut self, ignored: &Ignored<'_>) -> Option<()> {
         self.expect(b'[')?;
         self.out.push(b'[');
 
@@ -186,10 +185,13 @@ impl Canonicalizer<'_> {
         let mut has_more = self.rest.first() != Some(&b']');
         while has_more {
             let start = self.out.len();
-            let ignored_in_element = descend(ignored, |segment| is_index(segment, index));
-            self.read_value(depth + 1, &ignored_in_element)?;
-            if selects_current_value(&ignored_in_element) {
+            let ignored_in_element = ignored.element(index);
+            self.read_value(&ignored_in_element)?;
+            if ignored_in_element.has_value() {
                 self.out.truncate(start);
+                if ignored.has_each_element() {
+                    self.out.push(b'n');
+                }
             }
 
             index += 1;
@@ -332,32 +334,6 @@ impl Canonicalizer<'_> {
     fn expect(&mut self, byte: u8) -> Option<()> {
         self.accept(byte).then_some(())
     }
-}
-
-/// Returns the `paths` that continue into a child value, without their first segment. `names_child`
-/// says whether a segment is that child's member name or array index.
-fn descend<'p>(paths: &[Path<'p>], names_child: impl Fn(&str) -> bool) -> Vec<Path<'p>> {
-    let mut in_child = Vec::new();
-    for path in paths {
-        if let [segment, rest @ ..] = path
-            && names_child(segment)
-        {
-            in_child.push(rest);
-        }
-    }
-    in_child
-}
-
-fn selects_current_value(paths: &[Path<'_>]) -> bool {
-    paths.iter().any(|path| path.is_empty())
-}
-
-/// Returns whether a pointer's `segment` names the array element at `index`. An index has no sign
-/// or leading zero (RFC 6901 §4), so `007` can only be a member name.
-fn is_index(segment: &str, index: usize) -> bool {
-    // `parse` accepts `007` and `+7`, so the text is compared too. Parsing first avoids allocating
-    // a string for every element.
-    segment.parse() == Ok(index) && segment == index.to_string()
 }
 
 /// Returns what follows the number at the start of `text` (RFC 8259 §6).

@@ -1081,6 +1081,30 @@ fn repeated_array_runs_once_but_another_with_the_same_first_event_runs_too() {
     }
 }
 
+#[test]
+fn redelivered_array_runs_once_although_each_event_has_a_new_flag() {
+    let upstream = Upstream::payments();
+    let printed = |prefix| printed_for_sender("Sends an array", prefix);
+    let route = other_recipe_with_id(&printed("json:/events"));
+    let proxy = Proxy::builder(&upstream)
+        .route(&format!("{route}\n{}", printed("fingerprint =")))
+        .start();
+
+    let batches = [&["A"][..], &["A", "B"], &["A", "C"], &["A", "B", "B"]];
+    for (is_redelivery, status) in [(false, "executed"), (true, "replayed")] {
+        for ids in batches {
+            let event = |id| json!({ "id": id, "delivery": { "isRedelivery": is_redelivery } });
+            let body = json!({ "events": Vec::from_iter(ids.iter().map(event)) });
+
+            let delivery = Req::post("/webhooks/other").body(body.to_string());
+            proxy.send(&delivery).assert_marked(201, status);
+        }
+    }
+
+    assert_eq!(upstream.executions_total(), batches.len());
+    assert_eq!(proxy.log_count("`*`"), 0);
+}
+
 /// Returns `other-webhooks` with `settings` in place of its `when` and `reference`.
 fn other_recipe_with(settings: &str) -> String {
     let route = recipe("other");

@@ -109,6 +109,21 @@ fn json_skips_ignored_pointers() {
 }
 
 #[test]
+fn json_skips_a_member_of_each_element() {
+    assert_fingerprints(
+        r#"{ body = "json", ignore = ["/*/items/*/nonce"] }"#,
+        "application/json",
+        r#"[{"items":[{"nonce":1,"n":1},{"nonce":1}]}]"#,
+        &[r#"[{"items":[{"n":1},{"nonce":2}]}]"#],
+        &[
+            r#"[{"items":[{"nonce":1,"n":2},{"nonce":1}]}]"#,
+            r#"[{"items":[{"nonce":1},{"nonce":1,"n":1}]}]"#,
+            r#"[{"items":[{"nonce":1,"n":1}]}]"#,
+        ],
+    );
+}
+
+#[test]
 fn invalid_json_or_duplicate_members_are_compared_raw() {
     assert_fingerprints(
         r#"{ body = "json" }"#,

@@ -357,7 +357,7 @@ fn request_hash_is_not_replayed_to_other_cookies() {
 fn check_says_that_a_star_is_not_a_wildcard() {
     for line in [
         "key.sources = ['json:/*/id']",
-        "fingerprint = { body = 'json', ignore = ['/*/id'] }",
+        "fingerprint = { body = 'json', ignore = ['/*_id'] }",
         "scope = ['cookie:session*']",
     ] {
         let builder = Proxy::builder(&Upstream::payments())

@@ -757,6 +757,18 @@ fn check_refuses_unsafe_conditions_and_finds_hidden_routes() {
         "{output}"
     );
 
+    let star = "fingerprint = { body = 'json', ignore = ['/*/retry'] }";
+    for (routes, expected) in [
+        (&[("r", "'json:/1/retry'", star)][..], "is not covered"),
+        (
+            &[("r", "'json:/1/retry'", ""), ("rest", "", star)],
+            "route `rest` ignores `json:/1/retry`",
+        ),
+    ] {
+        let (_, output) = cli(&with_routes(&upstream, routes), &["check"]);
+        assert!(output.contains(expected), "{output}");
+    }
+
     for (first, second, is_hidden) in [
         ("'query:a=1'", "'query:a=1', 'query:b'", true),
         ("'query:a'", "'query:a=1'", true),

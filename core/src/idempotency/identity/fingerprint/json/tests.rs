@@ -316,6 +316,70 @@ fn pointer_traverses_objects_and_arrays() {
     );
 }
 
+/// Fingerprints are stored, so these forms must never change.
+#[test]
+fn star_is_each_element_of_an_array_and_a_name_in_an_object() {
+    for (ignore, body, expected) in [
+        (
+            &["/*/t"][..],
+            r#"[{"t":1,"a":2},{"t":3},4]"#,
+            r#"[{"a":2},{},4]"#,
+        ),
+        (
+            &["/*/t"],
+            r#"[[{"t":1}],{"a":{"t":2}}]"#,
+            r#"[[{"t":1}],{"a":{"t":2}}]"#,
+        ),
+        (
+            &["/*/t"],
+            r#"{"*":{"t":1},"a":{"t":2},"0":{"t":3}}"#,
+            r#"{"*":{},"a":{"t":2},"0":{"t":3}}"#,
+        ),
+        (
+            &["/*/a/*/t"],
+            r#"[{"a":[{"t":1},{"t":2}],"t":3}]"#,
+            r#"[{"a":[{},{}],"t":3}]"#,
+        ),
+        (
+            &["/*/t", "/1/u"],
+            r#"[{"t":1,"u":2},{"t":3,"u":4}]"#,
+            r#"[{"u":2},{}]"#,
+        ),
+        (&["/*/0", "/0"], "[[1,2],[3,4]]", "[[4]]"),
+        (&["/*"], "[1,[2],{}]", "[null,null,null]"),
+        (&["/*", "/0", "/*/t"], "[1,2]", "[null,null]"),
+        (&["/*/*"], "[[1],[],2]", "[[null],[],2]"),
+        (&["/*"], r#"{"*":1,"a":2}"#, r#"{"a":2}"#),
+        (&["/**", "/0*", "/*0"], "[1]", "[1]"),
+    ] {
+        let form = canonicalize_ignoring(body, ignore);
+        assert_eq!(Some(form), canonicalize(expected), "{ignore:?} {body}");
+    }
+}
+
+#[test]
+fn element_that_a_star_ignores_must_be_valid() {
+    for body in [r#"[{"t":1,"t":2}]"#, r#"[{"t":01}]"#] {
+        for pointer in ["/*", "/*/t"] {
+            assert_eq!(canonical(body.as_bytes(), &[pointer.to_owned()]), None);
+        }
+    }
+}
+
+/// This would not finish if each element were compared with each pointer.
+#[test]
+fn long_array_is_read_with_many_pointers() {
+    const COUNT: usize = 50_000;
+    let pointers = (0..COUNT).flat_map(|index| [format!("/*/m{index}"), format!("/{index}/t")]);
+    let array =
+        |element: fn(usize) -> String| format!("[{}]", Vec::from_fn(COUNT, element).join(","));
+
+    let body = array(|index| format!(r#"{{"id":{index},"m{index}":1,"t":2}}"#));
+    let form = canonical(body.as_bytes(), &Vec::from_iter(pointers));
+
+    assert!(form == canonicalize(&array(|index| format!(r#"{{"id":{index}}}"#))));
+}
+
 /// None of these pointers selects an array element, but each selects the member with that name.
 #[test]
 fn index_has_no_leading_zero_or_sign() {
