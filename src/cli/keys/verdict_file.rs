@@ -46,6 +46,10 @@ const MAX_REQUEST_BYTES: usize = 1 << 20;
 /// Spreadsheets start a UTF-8 file with these bytes.
 const BYTE_ORDER_MARK: &[u8] = b"\xEF\xBB\xBF";
 
+/// How a spreadsheet's own formats start: as a ZIP archive (`.xlsx`, `.ods`), a compound file
+/// (`.xls`, or `.xlsx` with a password) or XML (`.fods`).
+const WORKBOOK_STARTS: [&[u8]; 3] = [b"PK\x03\x04", b"\xD0\xCF\x11\xE0", b"<?xml"];
+
 /// How much of a file is read to tell its format.
 const START_BYTES: u64 = 4096;
 
@@ -238,6 +242,11 @@ fn read_raw_rows(mut input: impl BufRead, visit: &mut dyn FnMut(RawRow)) -> Resu
     (&mut input).take(START_BYTES).read_to_end(&mut start)?;
     let start = start.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&start);
     let input = BufReader::new(start.chain(input));
+
+    if WORKBOOK_STARTS.iter().any(|magic| start.starts_with(magic)) {
+        let message = "the file looks like a workbook, such as .xlsx or .ods; save it as CSV";
+        return Err(LineError::new(1, message).into());
+    }
 
     // The title of a CSV file may start with a bracket too, as `[Finance] verdicts` does.
     let mut visible = start.iter().filter(|byte| !byte.is_ascii_whitespace());
@@ -547,6 +556,16 @@ mod tests {
             ),
             ("{\"records\": [\n{},\n".to_owned(), 3, "JSON"),
             ("{}".to_owned(), 1, "`records`"),
+            ("<?xml version=\"1.0\"?>".to_owned(), 1, "workbook"),
+            ("/* a */ [{\"ID\" : \"ID1\"}]".to_owned(), 1, "comment"),
+            (
+                "# a\n[{\n\"verdict\": \"\",\n\"attempt\": \"ATT\"}]".to_owned(),
+                4,
+                "comment",
+            ),
+            ("[\n// a\n{}]".to_owned(), 2, "comment"),
+            ("{\"records\": []}\n# a".to_owned(), 2, "comment"),
+            (r#"ID1,ATT,"{""id"": 7}""#.to_owned(), 1, "no header"),
             (
                 r#"{"records": [], "records": []}"#.to_owned(),
                 1,

@@ -211,6 +211,11 @@ fn find_header(input: &mut impl BufRead) -> Result<TableStart, ReadError> {
         }
 
         if is_record(&line) {
+            if most_columns < Field::REQUIRED.len() && is_json_record(&line) {
+                let message = "this record is JSON, which must start the file; remove the comment \
+                               or title above it";
+                return Err(LineError::new(lines.line(), message).into());
+            }
             if most_columns == 0 {
                 let message = "no header with `id`, `attempt` and `verdict` is above this record; \
                                start from `oncegate keys list --format csv`";
@@ -254,6 +259,12 @@ fn is_record(line: &[u8]) -> bool {
         .to_ascii_lowercase()
         .split(|character: char| !character.is_ascii_alphanumeric() && character != '_')
         .any(|word| word.parse::<RecordId>().is_ok() || word.parse::<Attempt>().is_ok())
+}
+
+fn is_json_record(line: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(line).to_ascii_lowercase();
+    let text = text.replace(char::is_whitespace, "");
+    text.contains(r#""id":"#) || text.contains(r#""attempt":"#)
 }
 
 fn count_required_columns(line: &[u8], delimiter: u8) -> usize {

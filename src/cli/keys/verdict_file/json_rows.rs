@@ -23,12 +23,22 @@ pub(super) fn read_json(
     visit: &mut dyn FnMut(RawRow),
 ) -> Result<(), ReadError> {
     let lines = &Cell::default();
-    let mut parser = serde_json::Deserializer::from_reader(CountingReader { input, lines });
+    let mut reader = CountingReader {
+        input,
+        lines,
+        last_byte: None,
+    };
+    let mut parser = serde_json::Deserializer::from_reader(&mut reader);
 
     let result = (&mut parser).deserialize_any(Records { lines, visit });
-    result.and_then(|()| parser.end()).map_err(|error| {
+    let result = result.and_then(|()| parser.end());
+
+    result.map_err(|error| {
         if error.is_io() {
             return ReadError::Io(error.into());
+        }
+        if error.is_syntax() && matches!(reader.last_byte, Some(b'/' | b'#')) {
+            return LineError::new(error.line(), "JSON has no comments; remove this one").into();
         }
         LineError::new(error.line(), describe(&error)).into()
     })
@@ -49,11 +59,14 @@ fn describe(error: &serde_json::Error) -> String {
 struct CountingReader<'a, R> {
     input: R,
     lines: &'a Cell<LineCounter>,
+    /// After a syntax error, this is the byte that caused it.
+    last_byte: Option<u8>,
 }
 
 impl<R: Read> Read for CountingReader<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let length = self.input.read(buffer)?;
+        self.last_byte = buffer[..length].last().copied();
 
         let mut lines = self.lines.get();
         lines.count(&buffer[..length]);

@@ -8,6 +8,7 @@ use crate::support::{
     client::Req,
     keys::{apply_verdicts, expect_failure, expect_success, expect_summary, keys, records},
     proxy::{CliOutput, Proxy},
+    repo::repo_root,
     scripts::execute_and_disconnect,
     upstream::{Script, Upstream},
 };
@@ -204,6 +205,39 @@ fn columns_of_an_export_get_no_warning() {
         expect_summary(&output, 0, "1 resolved");
         assert_eq!(output.stderr, "");
     }
+}
+
+#[test]
+fn workbook_is_refused_as_such() {
+    let upstream = Upstream::start(execute_and_disconnect());
+    let proxy = proxy_with_unknown_outcome(&upstream);
+
+    // LibreOffice saved these files.
+    for extension in ["xlsx", "ods", "xls"] {
+        let file = repo_root().join(format!("tests/fixtures/workbooks/verdicts.{extension}"));
+
+        let output = keys(&proxy, &["resolve", "--from", file.to_str().unwrap()]);
+
+        expect_failure(&output, 2, "such as .xlsx or .ods; save it as CSV");
+    }
+}
+
+#[test]
+fn comment_in_a_json_export_is_named_and_changes_nothing() {
+    let upstream = Upstream::start(execute_and_disconnect());
+    let proxy = proxy_with_unknown_outcome(&upstream);
+    let export = expect_success(keys(&proxy, &["list", "--format", "json"]));
+    let export = export.replace(r#""verdict": """#, r#""verdict": "executed""#);
+
+    for comment in ["// Checked", "# Checked", "/* Checked\n on Friday */"] {
+        let above = format!("{comment}\n{export}");
+        expect_failure(&apply_file(&proxy, &above), 2, "remove the comment");
+
+        let inside = export.replacen('[', &format!("[\n{comment}"), 1);
+        expect_failure(&apply_file(&proxy, &inside), 2, "JSON has no comments");
+    }
+
+    expect_summary(&apply_file(&proxy, &export), 0, "1 resolved");
 }
 
 #[test]
