@@ -43,8 +43,10 @@ pub(crate) struct KeySet {
 }
 
 /// An error parsing a JWKS.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum KeySetError {
+    #[error("not a JSON Web Key Set: invalid JSON: {0}")]
+    Syntax(String),
     #[error("not a JSON Web Key Set: expected a JSON object with a `keys` array")]
     Malformed,
     #[error(
@@ -73,7 +75,8 @@ impl KeySet {
     /// # Errors
     /// Fails if the document is malformed, has too many keys or has no usable key.
     pub(crate) fn parse(json: &[u8]) -> Result<Self, KeySetError> {
-        let set: Value = serde_json::from_slice(json).map_err(|_| KeySetError::Malformed)?;
+        let set: Value =
+            serde_json::from_slice(json).map_err(|error| KeySetError::Syntax(error.to_string()))?;
         let listed = set
             .get("keys")
             .and_then(Value::as_array)
@@ -326,7 +329,7 @@ mod tests {
 
     #[test]
     fn document_without_a_keys_array_is_malformed() {
-        for document in ["", "[]", "{}", r#"{"keys":{}}"#, "null"] {
+        for document in ["[]", "{}", r#"{"keys":{}}"#, "null"] {
             let parsed = KeySet::parse(document.as_bytes());
             assert_eq!(parsed.err(), Some(KeySetError::Malformed), "{document}");
         }

@@ -207,6 +207,10 @@ fn slow_oversized_or_invalid_jwks_is_rejected() {
             "no usable signing key",
         ),
         (serve_jwks("<html>".to_owned()), "not a JSON Web Key Set"),
+        (
+            serve_jwks("{\"keys\":[\n{},\n]}".to_owned()),
+            "invalid JSON: trailing comma at line 3",
+        ),
     ] {
         idp.set_script(script);
         let before = idp.requests().len();
