@@ -56,7 +56,7 @@ pub use self::{
 };
 use crate::{
     admin, file_error, jwt, proxy, store,
-    telemetry::{log, otlp},
+    telemetry::{log, otlp, unsafe_text::is_unsafe},
     upstream,
 };
 
@@ -307,11 +307,21 @@ fn report_syntax_errors(errors: &[toml::de::Error], text: &str, name: &str, sink
     // The parser's spans do not count a byte order mark.
     let parsed_text = without_byte_order_mark(text);
     for error in errors {
+        if let Some(character) = error
+            .span()
+            .and_then(|span| invisible_at(parsed_text, span))
+        {
+            let message = format!(
+                "invalid TOML: U+{:04X} is a no-break space or another invisible character",
+                u32::from(character)
+            );
+            let hint = "remove it, or replace it with an ordinary space";
+            sink.error(error.span(), message).hint(hint);
+            continue;
+        }
+
         // The parser appends this unhelpful suffix to errors about extra input.
-        let message = error.message();
-        let message = message
-            .strip_suffix(", expected nothing")
-            .unwrap_or(message);
+        let message = error.message().trim_suffix(", expected nothing");
         let marked_text = error.span().and_then(|span| parsed_text.get(span));
 
         let diagnostic = sink.error(error.span(), format!("invalid TOML: {message}"));
@@ -319,6 +329,16 @@ fn report_syntax_errors(errors: &[toml::de::Error], text: &str, name: &str, sink
             diagnostic.hint(hint);
         }
     }
+}
+
+/// Returns a character in `span` that looks like a space, or like nothing, but is not one in TOML.
+/// An empty span points to the character after it.
+fn invisible_at(text: &str, span: value::Span) -> Option<char> {
+    let end = text.ceil_char_boundary(span.end.max(span.start + 1));
+    let mut characters = text.get(span.start..end)?.chars();
+    characters.find(|&character| {
+        !character.is_ascii() && (character.is_whitespace() || is_unsafe(character))
+    })
 }
 
 /// Suggests a fix for the TOML parser's `message`. `marked_text` is the part of the file that the
