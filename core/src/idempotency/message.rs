@@ -68,6 +68,9 @@ pub enum ExtractError {
     /// `Content-Encoding`. Only `routes::when` returns this error.
     #[error("the Connection header would remove a header that it depends on")]
     HopByHop,
+    /// Only `routes::when` limits the value for a pattern, and returns this error.
+    #[error("it is longer than 64 KiB, the limit for a pattern")]
+    TooLongForPattern,
     /// The body has a content coding or an unsupported charset.
     #[error("the body is compressed or uses an unsupported charset")]
     Encoded,

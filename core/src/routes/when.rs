@@ -150,10 +150,15 @@ impl<'r> Evaluator<'r> {
             return Err(ExtractError::MemberOfArray);
         }
 
-        if condition.pattern().is_some()
-            && matches!(&reading.scalar, Ok(Some(value)) if value.len() > MAX_MATCHED_BYTES)
-        {
-            return Err(ExtractError::TooLarge);
+        let is_too_long = match &reading.scalar {
+            Ok(value) => value
+                .as_ref()
+                .is_some_and(|text| text.len() > MAX_MATCHED_BYTES),
+            // The field was found, so the body is not what is too large.
+            Err(error) => *error == ExtractError::TooLarge && reading.is_present.is_ok(),
+        };
+        if is_too_long && condition.pattern().is_some() {
+            return Err(ExtractError::TooLongForPattern);
         }
 
         match condition.holds_for(reading) {
@@ -213,11 +218,20 @@ const UNDECIDED_BODY: &str = "its operation cannot be determined, because a fiel
      repeated, not text, inside an array or left to a DTD, or the body is malformed, compressed, \
      too large or in another format";
 
+const UNDECIDED_PATTERN: &str = "its operation cannot be determined, because a field that names it \
+     is longer than 64 KiB, the limit for a pattern";
+
 /// Returns why a request is invalid if some of its `failed` conditions are undecided.
 fn undecided_cause(failed: &[FailedCondition<'_>]) -> InvalidRequest {
-    let hop_by_hop = FailureCause::Undecided(ExtractError::HopByHop);
-    if failed.iter().any(|failure| failure.cause == hop_by_hop) {
+    let has_cause = |error| {
+        let cause = FailureCause::Undecided(error);
+        failed.iter().any(|failure| failure.cause == cause)
+    };
+    if has_cause(ExtractError::HopByHop) {
         return InvalidRequest::HopByHopAbuse;
+    }
+    if has_cause(ExtractError::TooLongForPattern) {
+        return InvalidRequest::Http(UNDECIDED_PATTERN);
     }
 
     // A field of the body may be undecided only because the body has not been read.

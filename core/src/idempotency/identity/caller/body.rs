@@ -227,6 +227,7 @@ fn find<'a>(field: &BodyField, fields: &'a Fields<'_>) -> Result<Found<'a>, Body
             | ExtractError::DependsOnDtd
             | ExtractError::MemberOfArray
             | ExtractError::HopByHop
+            | ExtractError::TooLongForPattern
             | ExtractError::Encoded
             | ExtractError::TooLarge,
         ) => Ok(Found::Unreadable),

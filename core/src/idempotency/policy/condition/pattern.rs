@@ -5,7 +5,7 @@ use std::sync::Arc;
 use regex_automata::{meta::Regex, nfa::thompson::WhichCaptures};
 use regex_syntax::{
     ParserBuilder,
-    hir::{Hir, Look},
+    hir::{ErrorKind, Hir, Look},
 };
 
 const MAX_SOURCE_BYTES: usize = 1024;
@@ -28,6 +28,12 @@ pub struct Pattern {
 pub(super) enum PatternError {
     #[error("the pattern is not a valid regular expression: {0}")]
     Syntax(String),
+    // With `(?u)` for the whole pattern, `.` would stop at a byte that is not UTF-8.
+    #[error(
+        "the pattern has a class that is not ASCII; enable Unicode with `(?u)` for that part \
+         only, as in `(?u:[äö])`"
+    )]
+    NeedsUnicode,
     #[error("the pattern is longer than {MAX_SOURCE_BYTES} bytes; split it among conditions")]
     TooLong,
     #[error("the pattern is too complex; shorten it, or use `+` for a count such as `{{5000}}`")]
@@ -36,12 +42,15 @@ pub(super) enum PatternError {
 
 impl From<regex_syntax::Error> for PatternError {
     fn from(error: regex_syntax::Error) -> Self {
-        Self::Syntax(match error {
-            regex_syntax::Error::Parse(error) => error.kind().to_string(),
-            regex_syntax::Error::Translate(error) => error.kind().to_string(),
+        use regex_syntax::Error::{Parse, Translate};
+
+        match error {
+            Translate(error) if *error.kind() == ErrorKind::UnicodeNotAllowed => Self::NeedsUnicode,
+            Translate(error) => Self::Syntax(error.kind().to_string()),
+            Parse(error) => Self::Syntax(error.kind().to_string()),
             // The library's enum is not exhaustive.
-            _ => "its syntax is not supported".to_owned(),
-        })
+            _ => Self::Syntax("its syntax is not supported".to_owned()),
+        }
     }
 }
 
@@ -116,6 +125,8 @@ mod tests {
             (".", "é".as_bytes(), false),
             ("..", "é".as_bytes(), true),
             ("(?iu)é", "É".as_bytes(), true),
+            ("(?u:[äö]).*", b"\xC3\xB6\xFF", true),
+            (r"(?u:\p{Lu})", "É".as_bytes(), true),
         ] {
             let pattern = Pattern::new(source).unwrap();
 
@@ -128,7 +139,8 @@ mod tests {
         for (source, expected) in [
             ("secret)(b", "unopened group"),
             (r"(secret)\1", "backreferences"),
-            ("secret[é]", "Unicode not allowed"),
+            ("secret[é]", "`(?u)`"),
+            (r"secret\p{Lu}", "`(?u)`"),
             ("secret.{5000}", "too complex"),
             ("((secret{999}){999}){999}", "too complex"),
             (&"secret".repeat(200), "longer than 1024 bytes"),

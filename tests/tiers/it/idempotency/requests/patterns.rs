@@ -80,15 +80,33 @@ fn matching_methods_without_a_key_do_not_share_a_response() {
 
 #[test]
 fn value_that_is_too_long_for_a_pattern_selects_no_route() {
+    const ROUTE: &str = "when = ['json:/method~=a*']\nmax_request_body = '2MiB'";
+    const CAUSE: &str = "longer than 64 KiB, the limit for a pattern";
     let upstream = Upstream::payments();
-    let proxy = config(&upstream.url(), &["when = ['json:/method~=a*']"]).start();
+    let proxy = config(&upstream.url(), &[ROUTE]).start();
     let longest = "a".repeat(64 << 10);
 
     proxy.send(&call(&longest).key("1")).assert_executed(201);
-    proxy
-        .send(&call(&format!("{longest}a")).key("2"))
-        .assert_problem(400, "request-invalid", "not-executed");
+    for too_long in [format!("{longest}a"), longest.repeat(17)] {
+        let response = proxy.send(&call(&too_long).key("2"));
+
+        response.assert_problem(400, "request-invalid", "not-executed");
+        assert!(response.text().contains(CAUSE), "{}", response.text());
+    }
     assert_eq!(upstream.executions_total(), 1);
+
+    let body = json!({ "method": format!("{longest}a") }).to_string();
+    let (_, output) = cli(&[ROUTE], &["explain", "POST", "/rpc", "--data", &body]);
+    assert!(output.contains(CAUSE), "{output}");
+}
+
+#[test]
+fn check_says_how_to_write_a_class_that_is_not_ascii() {
+    let check = |pattern| cli(&[&format!("when = ['json:/a~={pattern}']")], &["check"]);
+
+    let (code, output) = check("[äö]");
+    assert!(code == 78 && output.contains("`(?u:[äö])`"), "{output}");
+    assert_eq!(check("(?u:[äö])").0, 0);
 }
 
 fn answer(content_type: &'static str, body: &'static [u8], executes: bool) -> Script {
