@@ -7,7 +7,7 @@ use regex::Regex;
 use serde_json::Value;
 
 use super::yaml::{self, text};
-use crate::cli::input;
+use crate::{app::unsafe_text::printable, cli::input};
 
 /// An OpenAPI document with a supported version. Its errors and notes start with the document's
 /// name.
@@ -175,7 +175,7 @@ impl Document {
     /// Parses `source`. `name` is the file name to show in messages.
     pub(super) fn parse(name: &str, source: &str) -> Result<Self, String> {
         let source = source.strip_prefix('\u{FEFF}').unwrap_or(source);
-        let root = yaml::parse(source).map_err(|error| format!("{name}:{error}"))?;
+        let root = yaml::parse(source).map_err(|error| printable(&format!("{name}:{error}")))?;
         let document = Self {
             name: name.to_owned(),
             root,
@@ -211,8 +211,10 @@ impl Document {
         version.starts_with(&format!("{minor}."))
     }
 
-    /// Formats an error or note about the value at the JSON Pointer `pointer`.
+    /// Formats an error or note about the value at the JSON Pointer `pointer`. Each argument may
+    /// quote the document, whose author must not control the terminal.
     pub(super) fn message(&self, pointer: &str, message: &str, hint: &str) -> String {
+        let [pointer, message, hint] = [pointer, message, hint].map(printable);
         format!("{}#{pointer}: {message}\n  hint: {hint}", self.name)
     }
 

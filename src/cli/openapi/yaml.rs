@@ -15,6 +15,8 @@ use granit_parser::{Event, Marker, Parser, ScalarStyle};
 use regex::Regex;
 use serde_json::{Map, Value};
 
+use crate::app::unsafe_text::JsonEscape;
+
 /// Prefixes a string that holds an unquoted scalar. Unicode reserves this code point for internal
 /// use.
 const VERBATIM: char = '\u{FFFF}';
@@ -170,9 +172,10 @@ impl Builder {
 }
 
 fn mark_if_ambiguous(text: &str) -> String {
-    // A marked scalar is written back on one line, so text with a line break stays an ordinary
-    // string.
-    if is_ambiguous(text) && !text.contains('\n') {
+    // A marked scalar is written back as it is, so text with a line break or a control character
+    // stays an ordinary string. A tab can be part of a timestamp.
+    let needs_quotes = text.contains(|character| character != '\t' && needs_escape(character));
+    if is_ambiguous(text) && !needs_quotes {
         format!("{VERBATIM}{text}")
     } else {
         text.to_owned()
@@ -239,7 +242,7 @@ pub(super) fn to_json(root: &Value) -> String {
     });
 
     let json = format!("{root:#}\n");
-    QUOTED.replace_all(&json, "$1$2").into_owned()
+    escape_json(&QUOTED.replace_all(&json, "$1$2"))
 }
 
 pub(super) fn to_yaml(root: &Value) -> String {
@@ -316,16 +319,20 @@ fn format_string(text: &str) -> String {
     }
 
     // A JSON string is a double-quoted YAML string, except that YAML needs more escapes.
-    let json = Value::from(text).to_string();
-    let mut quoted = String::new();
+    escape_json(&Value::from(text).to_string())
+}
+
+/// Adds the escapes that serde_json omits. A terminal would obey a C1 control character.
+fn escape_json(json: &str) -> String {
+    let mut escaped = String::new();
     for character in json.chars() {
-        if needs_escape(character) {
-            quoted += &format!("\\u{:04x}", u32::from(character));
+        if character != '\n' && needs_escape(character) {
+            escaped += &JsonEscape(character).to_string();
         } else {
-            quoted.push(character);
+            escaped.push(character);
         }
     }
-    quoted
+    escaped
 }
 
 #[cfg(test)]

@@ -481,6 +481,74 @@ fn invalid_document_is_reported_with_its_location() {
     }
 }
 
+/// Has C0 and C1 sequences that clear the screen, and a line break that could forge a message.
+const CONTROLS: &str = "\x1b[2J\u{9b}2J\x7f\r\nforged";
+
+#[track_caller]
+fn assert_no_controls(output: &str) {
+    let is_control = |character: char| character != '\n' && character.is_control();
+    assert!(!output.contains(is_control), "{output:?}");
+    assert!(!output.contains("\nforged"), "{output:?}");
+}
+
+/// Returns `document` as JSON, and as YAML that has the same escapes.
+fn in_both_syntaxes(document: &str) -> [String; 2] {
+    let json = document
+        .replace('\u{9b}', "\\u009b")
+        .replace('\x7f', "\\u007f");
+    [format!("---\n{json}"), json]
+}
+
+#[test]
+fn control_characters_are_escaped_in_the_document_and_replaced_in_warnings() {
+    let config = "upstream.url = 'http://a'\n\
+                  [[route]]\nname = 'r'\npath = '/{*rest}'\nwhen = ['json:/a']";
+    let operation = json!({ "summary": CONTROLS, "responses": {} });
+    let before = json!({
+        "openapi": "3.1.0",
+        "paths": { format!("/pay{CONTROLS}"): { "post": operation } },
+    });
+
+    for document in in_both_syntaxes(&before.to_string()) {
+        let (stdout, stderr) = Workspace::new(config, "api", &document).run("api", &[]);
+
+        assert_no_controls(&stdout);
+        assert_eq!(without_additions(yaml(&stdout), &before), before);
+        assert_no_controls(&stderr);
+        assert!(stderr.contains("POST /pay\u{FFFD}[2J"), "{stderr}");
+    }
+}
+
+#[test]
+fn control_character_in_an_unquoted_scalar_is_escaped() {
+    let workspace = Workspace::new(CONFIG, "api", "openapi: 3.1.0\npaths: {}\nx-a: 1\u{85}2\n");
+
+    let (stdout, _) = workspace.run("api", &[]);
+
+    assert!(stdout.contains(r#"x-a: "1\u00852""#), "{stdout:?}");
+}
+
+#[test]
+fn control_characters_are_replaced_in_errors() {
+    let name = json!(CONTROLS);
+    for members in [
+        format!(
+            r#""paths": {{ "/pay{}: {{ "$ref": "other.yaml" }} }}"#,
+            &name.to_string()[1..]
+        ),
+        format!("{name}: 1, {name}: 2"),
+    ] {
+        for document in in_both_syntaxes(&format!(r#"{{ "openapi": "3.1.0", {members} }}"#)) {
+            let workspace = Workspace::new(CONFIG, "api", &document);
+
+            let output = run_cli_in(workspace.path(), &["openapi", "--config", "c.toml", "api"]);
+
+            assert_no_controls(&output.stderr);
+            assert!(output.stderr.contains("\u{FFFD}[2J"), "{output:?}");
+        }
+    }
+}
+
 #[test]
 fn input_is_never_overwritten() {
     let document = fixture("petstore.yaml");
