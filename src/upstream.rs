@@ -19,7 +19,7 @@ mod attempt;
 mod balancer;
 mod body;
 pub(crate) mod coding;
-mod connect;
+mod destination;
 mod dns;
 mod endpoint;
 mod error;
@@ -55,8 +55,8 @@ use self::{
     permits::Permits,
 };
 pub(crate) use self::{
-    balancer::Destination,
     body::{UpstreamBody, check_http2_end},
+    destination::Destination,
     endpoint::Endpoint,
     error::{ConnectError, SendError, SendState},
     health_check::{

@@ -11,60 +11,18 @@ use std::{
     time::{Duration, Instant},
 };
 
-use http::{Response, StatusCode};
+use http::Response;
 use oncegate_core::idempotency::policy::declares_not_executed;
 use parking_lot::Mutex;
 
 use super::{
-    Availability, ConnectError, Connection, Endpoint, SendError, SendState, Settings, UpstreamBody,
-    dns::Resolver, passive_health::SkipState,
+    Availability, ConnectError, Connection, Destination, Endpoint, SendError, SendState, Settings,
+    UpstreamBody, dns::Resolver, passive_health::SkipState,
 };
 
 /// An address can become `Failing` after this many consecutive missing answers or gateway errors.
 /// Fewer can be caused by a restart or by one request.
 const MAX_FAILURES: u32 = 3;
-
-/// Which addresses a checkout may use.
-#[derive(Clone, Debug)]
-pub(crate) enum Destination {
-    /// All, but those that are up first.
-    Any,
-    /// Those that are up.
-    Up,
-    /// Those that are up in the latest configuration, which may be newer than the request.
-    UpAfterWait,
-    /// The one that has answered a probe, unless any address has gone down since the probe began.
-    /// Even if it is up again, that answer may have come from an API that was stopping.
-    Probed {
-        endpoint: Arc<Endpoint>,
-        /// [`Balancer::times_down`] before the probe.
-        times_down: u64,
-    },
-    /// This one, although it is down.
-    Trial {
-        endpoint: Arc<Endpoint>,
-        /// The status that its check gets, if any.
-        check_status: Option<StatusCode>,
-    },
-}
-
-impl Destination {
-    /// Returns whether addresses are excluded, which is so only for a protected request. Such a
-    /// request starts over, after a wait or a new probe, if no allowed address accepts it.
-    pub(crate) fn is_restricted(&self) -> bool {
-        match self {
-            Self::Any => false,
-            Self::Up | Self::UpAfterWait | Self::Probed { .. } | Self::Trial { .. } => true,
-        }
-    }
-
-    pub(super) fn needs_up(&self) -> bool {
-        match self {
-            Self::Any | Self::Trial { .. } => false,
-            Self::Up | Self::UpAfterWait | Self::Probed { .. } => true,
-        }
-    }
-}
 
 /// The upstream's addresses, their health, and whose turn it is.
 #[derive(Debug)]

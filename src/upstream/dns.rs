@@ -4,7 +4,7 @@
 //! connections, so an address that disappears from DNS gets no further request, however busy its
 //! connections are.
 
-mod host_name;
+pub(super) mod host_name;
 
 use std::{
     io,
@@ -21,7 +21,7 @@ use tokio::{
 };
 use tokio_util::task::AbortOnDropHandle;
 
-pub(super) use self::host_name::HostName;
+use self::host_name::HostName;
 use super::{ConnectError, Endpoint, Settings, Target};
 use crate::runtime::descriptors;
 

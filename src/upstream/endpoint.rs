@@ -9,6 +9,8 @@
 //! An HTTP/1.1 connection leaves its pool for each request. An HTTP/2 connection stays in its pool,
 //! and each request reserves a stream on it.
 
+pub(super) mod connect;
+
 use std::{
     net::SocketAddr,
     sync::{
@@ -21,11 +23,11 @@ use std::{
 use http::HeaderValue;
 use tokio::sync::Notify;
 
+use self::connect::Transport;
 use super::{
     ConnectError, ConnectionKind, ConnectionPurpose, HostPolicy, HttpVersion, Requirements, Reuse,
     Settings, Target,
-    connect::{self, Transport},
-    dns::HostName,
+    dns::host_name::HostName,
     http1::{Http1Checkout, Http1Connection, LingerPolicy, Uploads, pool::Pool},
     http2::{Http2Connection, Http2Pool},
     passive_health::PassiveHealth,

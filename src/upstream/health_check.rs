@@ -16,9 +16,11 @@ mod request;
 mod wait;
 
 pub(crate) use self::{
-    availability::Availability,
+    availability::{
+        Availability,
+        trial::{Trial, TrialResult},
+    },
     monitor::Monitor,
-    outage::{Trial, TrialResult},
     request::{CheckAnswer, CheckResult},
     wait::WaitState,
 };

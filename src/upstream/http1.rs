@@ -13,12 +13,12 @@
 //!
 //! Without reuse, one kind of server gets to close first: see [`linger`].
 
+mod after_response;
 mod connection;
 mod head_info;
 mod linger;
 pub(super) mod pool;
 pub(super) mod tracked_io;
-mod uploads;
 
 use std::{
     mem,
@@ -32,16 +32,15 @@ use http_body_util::{BodyExt, Full};
 use hyper::{body::Incoming, client::conn::TrySendError};
 
 use self::{
-    connection::AfterResponse,
+    after_response::AfterResponse,
     head_info::{RequestInfo, ResponseInfo},
     linger::Linger,
     pool::Pool,
     tracked_io::WriteTracker,
 };
 pub(super) use self::{
-    connection::Http1Connection,
+    connection::{Http1Connection, uploads::Uploads},
     linger::{LingerPolicy, connect_making_room},
-    uploads::Uploads,
 };
 use super::{
     ConnectionKind, ConnectionPurpose, IDLE_TIMEOUT, RequestBody, SendError, SendState,

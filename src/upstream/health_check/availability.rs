@@ -2,6 +2,8 @@
 //!
 //! Probes rely on `times_down`, so it must count every way in which an address goes down.
 
+pub(super) mod trial;
+
 use std::{sync::Arc, time::Duration};
 
 use oncegate_core::idempotency::protocol::acquire::UpstreamNeed;
@@ -11,8 +13,9 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
+use self::trial::{Trial, TrialResult};
 use super::{
-    Trial, TrialResult, WaitState,
+    WaitState,
     address::Address,
     outage::Outage,
     request::{CheckAnswer, CheckResult},
@@ -227,7 +230,7 @@ impl Availability {
         })))
     }
 
-    pub(super) fn end_trial(&self, trial: &Trial) {
+    fn end_trial(&self, trial: &Trial) {
         self.update(|state| {
             // A slow trial says nothing about a later outage, such as that of the next deploy.
             let is_same = |outage: &Outage| outage.started == trial.before.started;

@@ -8,7 +8,7 @@ use tokio::time::timeout;
 
 use crate::upstream::{
     ConnectError, Connection, ConnectionPurpose, Endpoint, HealthUri, RequestBody, Settings,
-    connect::{self, Transport},
+    endpoint::connect::{self, Transport},
 };
 
 /// A check that has connected, and has no answer this long after its start, is *slow*.

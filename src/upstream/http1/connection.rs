@@ -1,19 +1,19 @@
-//! An open HTTP/1.1 connection to the upstream, and what becomes of it after a response.
+//! An open HTTP/1.1 connection to the upstream.
 //!
 //! hyper does all I/O in a background task, the *connection task*. Dropping an [`Http1Connection`]
 //! aborts that task, which closes the socket.
 
-use std::{
-    sync::{Arc, Weak},
-    time::{Duration, Instant},
-};
+pub(super) mod uploads;
+
+use std::{sync::Arc, time::Duration};
 
 use hyper::client::conn::http1::{Builder, SendRequest};
 use hyper_util::rt::TokioIo;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{IDLE_TIMEOUT, linger::Linger, pool::Pool, tracked_io::WriteTracker, uploads::Uploads};
+use self::uploads::Uploads;
+use super::{IDLE_TIMEOUT, linger::Linger, tracked_io::WriteTracker};
 use crate::{
     runtime::workers,
     upstream::{ConnectError, body::TrackedBody, socket::Socket},
@@ -25,9 +25,6 @@ const MAX_HEADERS: usize = 500;
 
 /// Size limit of hyper's buffer in bytes. It limits the size of the response headers.
 const MAX_BUFFER: usize = 512 * 1024;
-
-/// How long to wait after a response for the connection to become ready for another request.
-const READY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An open HTTP/1.1 connection and the task that drives it.
 #[derive(Debug)]
@@ -44,15 +41,6 @@ pub(in crate::upstream) struct Http1Connection {
     pub(super) uploads: Arc<Uploads>,
     /// `None` with reuse, and once another server than gunicorn's ASGI worker has responded.
     pub(super) linger: Option<Linger>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum AfterResponse {
-    Reuse,
-    /// The upstream responded before the whole request body was sent. Send the rest, and close the
-    /// connection later.
-    FinishUpload,
-    Close,
 }
 
 impl Http1Connection {
@@ -103,41 +91,12 @@ impl Http1Connection {
         !self.is_closed() && self.tracker.is_open_and_idle()
     }
 
-    /// Carries out `action` once a response has ended. A connection that is to be reused is closed
-    /// instead if it does not become ready in time, or `pool` no longer exists.
-    pub(super) fn reuse_or_close(mut self, action: AfterResponse, pool: Weak<Pool>) {
-        match action {
-            AfterResponse::Close | AfterResponse::Reuse if self.linger.is_some() => self.linger(),
-            // Dropping `self` closes the connection.
-            AfterResponse::Close => {}
-            AfterResponse::Reuse if self.sender.is_ready() => self.return_to_pool(&pool),
-            // The response body can end slightly before hyper is ready for another request.
-            AfterResponse::Reuse => {
-                tokio::spawn(async move {
-                    let ready_or_closed = timeout(READY_TIMEOUT, self.sender.ready()).await;
-                    // The pool also gets a connection that has closed, and thereby learns that the
-                    // upstream closes connections without announcing it.
-                    if ready_or_closed.is_ok() {
-                        self.return_to_pool(&pool);
-                    }
-                });
-            }
-            AfterResponse::FinishUpload => self.finish_upload_in_background(),
-        }
-    }
-
     /// Leaves the socket open for the upstream to close, if it is a server that needs this.
     /// Otherwise closes it.
     pub(super) fn linger(mut self) {
         if let Some(linger) = self.linger.take() {
             self.tracker.release_permit();
             linger.start();
-        }
-    }
-
-    fn return_to_pool(self, pool: &Weak<Pool>) {
-        if let Some(pool) = pool.upgrade() {
-            pool.put(self, Instant::now());
         }
     }
 

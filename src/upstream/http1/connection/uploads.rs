@@ -10,14 +10,16 @@
 //! `STALL_TIMEOUT`. That timeout thus also limits how long a connection lingers. The connection is
 //! never reused, because the upstream may leave part of the body unread.
 //!
-//! A connection to gunicorn's ASGI worker lingers for as long as [`linger`](super::linger) allows.
+//! A connection to gunicorn's ASGI worker lingers for as long as its [`Linger`](super::Linger)
+//! allows.
 
 use std::{sync::Arc, time::Duration};
 
 use tokio::time::{Instant, sleep};
 use tokio_util::task::{TaskTracker, task_tracker::TaskTrackerToken};
 
-use super::{Http1Connection, MAX_IDLE_CONNECTIONS, tracked_io::WriteProgress};
+use super::Http1Connection;
+use crate::upstream::http1::{MAX_IDLE_CONNECTIONS, tracked_io::WriteProgress};
 
 /// An upload has stalled once this long has passed since both the response and the last write.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -42,7 +44,7 @@ impl Uploads {
 }
 
 impl Http1Connection {
-    pub(super) fn finish_upload_in_background(self) {
+    pub(in crate::upstream::http1) fn finish_upload_in_background(self) {
         // The rest of the upload does not count against `upstream.max_connections`.
         self.tracker.release_permit();
 

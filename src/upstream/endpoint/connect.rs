@@ -13,10 +13,12 @@ use tokio::{
     time::sleep,
 };
 
-use super::{
-    ConnectError, Endpoint, Target, http1::connect_making_room, local_ports, socket::Socket,
+use super::Endpoint;
+use crate::{
+    sys::limit_unsent_bytes,
+    tls,
+    upstream::{ConnectError, Target, http1::connect_making_room, local_ports, socket::Socket},
 };
-use crate::{sys::limit_unsent_bytes, tls};
 
 /// Connecting to a Unix socket with a full backlog fails immediately instead of waiting, so it is
 /// retried after this delay.
@@ -43,7 +45,7 @@ impl Dialed {
 }
 
 /// A connection that the upstream has accepted, before any TLS handshake.
-pub(super) enum Transport {
+pub(in crate::upstream) enum Transport {
     Tcp(TcpStream),
     Unix(UnixStream),
 }
@@ -67,7 +69,7 @@ impl Transport {
     }
 }
 
-pub(super) async fn dial(endpoint: &Endpoint) -> Result<Transport, ConnectError> {
+pub(in crate::upstream) async fn dial(endpoint: &Endpoint) -> Result<Transport, ConnectError> {
     match &endpoint.target {
         Target::Unix(path) => connect_unix(path).await.map(Transport::Unix),
         Target::Tcp { .. } | Target::Tls { .. } => connect_tcp(endpoint).await.map(Transport::Tcp),
