@@ -21,6 +21,7 @@ mod jwt_subject;
 mod outgoing;
 mod proof;
 mod role;
+mod sharing;
 pub mod signed;
 mod trusted_headers;
 mod verified;

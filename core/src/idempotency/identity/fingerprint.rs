@@ -12,6 +12,7 @@ mod content_type;
 mod form;
 mod json;
 mod omitted;
+pub(crate) mod xml;
 
 use http::{HeaderMap, HeaderName, Method, header};
 
@@ -29,7 +30,6 @@ use crate::idempotency::{
     message::{
         FieldSource, Fields, Message,
         request::{normalize_authority, trim_ows},
-        xml,
     },
     policy::{BodyFormat, FingerprintRules},
 };

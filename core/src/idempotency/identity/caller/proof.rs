@@ -1,9 +1,5 @@
 //! What each source of `scope` proves about the sender of a request.
 
-use super::{
-    credential::{Credential, ScopeValue},
-    jwt_subject::names_tenant,
-};
 use crate::idempotency::policy::ScopeSource;
 
 /// A row of the table in [`ScopeSource::proof`].
@@ -14,7 +10,7 @@ pub struct Proof {
     pub identifies_user: bool,
     /// Who else can have its value. Unlike `identifies_user`, this is refined by the value itself:
     /// a JWT with a subject is one user's, and [`Sharing::Guests`] needs a guest's ID.
-    sharing: Sharing,
+    pub(super) sharing: Sharing,
     /// Whether the proxy must verify it before it knows the caller.
     pub(crate) is_verified: bool,
     pub(super) replaces: Replaces,
@@ -53,7 +49,7 @@ impl ScopeSource {
 }
 
 /// Who may have the same caller ID and tag. Stored hashes depend on this, so a guest beside a tenant
-/// still counts as one user here, and [`ScopeValue::names_guest`] finds them.
+/// still counts as one user here, and `ScopeValue::names_guest` finds them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Sharing {
     /// The credential belongs to one user.
@@ -63,58 +59,6 @@ pub(crate) enum Sharing {
     Credential,
     /// All guests, because they are given the same ID.
     Guests,
-}
-
-impl Sharing {
-    pub(super) fn of(values: &[ScopeValue<'_>]) -> Self {
-        let mut sharing = Self::Credential;
-
-        for value in values {
-            match Self::of_one(value) {
-                // A lookup reports the user, so the other entries can at most name a tenant.
-                Self::Guests if *value.source == ScopeSource::ForwardAuth => return Self::Guests,
-                Self::Guests if sharing == Self::Credential => sharing = Self::Guests,
-                Self::OneUser => sharing = Self::OneUser,
-                Self::Guests | Self::Credential => {}
-            }
-        }
-        sharing
-    }
-
-    fn of_one(value: &ScopeValue<'_>) -> Self {
-        // A JWT that names no user is an API key, as Supabase's `anon` key is.
-        if let Credential::UnverifiedJwt { claims, .. } = &value.credential
-            && !claims.subject.is_empty()
-        {
-            return Self::OneUser;
-        }
-
-        match value.source.proof().sharing {
-            Self::Guests if !value.has_guest_id() => Self::OneUser,
-            sharing @ (Self::OneUser | Self::Credential | Self::Guests) => sharing,
-        }
-    }
-}
-
-impl ScopeValue<'_> {
-    /// Returns whether this entry shows that the caller is a guest, whatever the others have. A
-    /// tenant's does not, because default tenants often have an ID such as `000000`.
-    pub(super) fn names_guest(&self) -> bool {
-        self.source.proof().sharing == Sharing::Guests
-            && self.has_guest_id()
-            && !names_tenant(self.source.name())
-    }
-
-    fn has_guest_id(&self) -> bool {
-        match &self.credential {
-            Credential::Upstream(user) => user.is_guest,
-            Credential::VerifiedClaim { value, .. } => is_guest_id(value.text().as_bytes()),
-            Credential::UnverifiedJwt { text, .. }
-            | Credential::Opaque(text)
-            | Credential::Signed { text, .. } => is_guest_id(text),
-            Credential::Certificate { .. } => false,
-        }
-    }
 }
 
 /// Returns whether `id` is one that applications give to every visitor who has not logged in: zero,

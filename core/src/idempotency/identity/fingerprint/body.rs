@@ -11,12 +11,12 @@ use super::{
     content_type::{ContentType, has_json_type},
     form, json,
     omitted::Omitted,
+    xml,
 };
 use crate::idempotency::{
     identity::digest::Digest,
     message::{
-        FieldFormat, Fields, Message, fields::position_in, multipart,
-        request::has_content_encoding, xml,
+        FieldFormat, Fields, Message, fields::position_in, multipart, request::has_content_encoding,
     },
     policy::{BodyFormat, FingerprintRules},
 };
