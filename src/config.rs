@@ -35,7 +35,7 @@ use toml::{
 };
 
 use self::{
-    diagnostic::redact,
+    diagnostic::Source,
     file::{ConfigFile, outcome::COMBINATION_HINT},
     interpolate::Context,
     rotation::CredentialTemplates,
@@ -155,7 +155,7 @@ impl ConfigSource {
     }
 
     fn file_error(&self, message: &str, hint: Option<String>) -> Diagnostics {
-        let source = Arc::new(redact::source(self.name(), ""));
+        let source = Arc::new(Source::new(self.name(), ""));
         let error = Diagnostic::new(&source, Severity::Error, None, message, hint);
         Diagnostics(vec![error])
     }
@@ -163,7 +163,7 @@ impl ConfigSource {
     fn encoding_error(&self, bytes: &[u8], offset: usize) -> Diagnostics {
         // The diagnostic quotes `text`, which has a replacement character for the invalid bytes.
         let text = String::from_utf8_lossy(bytes);
-        let source = Arc::new(redact::source(self.name(), &text));
+        let source = Arc::new(Source::new(self.name(), &text));
         let span = offset..offset + char::REPLACEMENT_CHARACTER.len_utf8();
 
         let message = "the file is not UTF-8";
@@ -251,7 +251,7 @@ fn parse_with_layers(
 
 fn parse_tree<'i>(text: &'i str, name: &str, layers: &ConfigSource) -> ParsedTree<'i> {
     let text = without_byte_order_mark(text);
-    let mut sink = Sink::new(redact::source(name, text));
+    let mut sink = Sink::new(Source::new(name, text));
     let (mut table, syntax_errors) = DeTable::parse_recoverable(text);
 
     // This precedes the merge, because flags and variables are literal text.

@@ -162,7 +162,7 @@ mod tests {
 
     /// Returns a warning with a hint, for `span` of a file that contains `text`.
     fn diagnostic(text: &str, span: Option<Range<usize>>) -> Diagnostic {
-        let source = Arc::new(redact::source("a.toml", text));
+        let source = Arc::new(Source::new("a.toml", text));
         let hint = Some("fix it".to_owned());
         Diagnostic::new(&source, Severity::Warning, span, "bad value", hint)
     }

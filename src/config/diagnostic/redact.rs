@@ -12,7 +12,6 @@ use std::sync::LazyLock;
 
 use regex::{Captures, Regex};
 
-use super::Source;
 use crate::config::schema::is_public_setting;
 
 /// The characters that replace a secret, with UTF-8 lengths of one, two, three and four bytes.
@@ -44,11 +43,6 @@ static PLACEHOLDER: LazyLock<Regex> = LazyLock::new(|| regex(r"\$+\{(\w+|file:[^
 
 fn regex(pattern: &str) -> Regex {
     Regex::new(pattern).expect("the pattern is valid")
-}
-
-/// Prepares `text` to be quoted. `name` is the file name to show.
-pub(in crate::config) fn source(name: impl Into<String>, text: &str) -> Source {
-    Source::new(name.into(), text.to_owned())
 }
 
 /// Returns `text` with everything masked that could be a secret. Byte offsets and columns are

@@ -7,8 +7,7 @@ use std::{ops::Range, sync::OnceLock};
 
 use super::redact::redact;
 
-/// A configuration file, followed by the variables and flags, with secrets masked. Created by
-/// [`redact::source`](super::redact::source).
+/// A configuration file, followed by the variables and flags, with secrets masked.
 #[derive(Clone, derive_more::Debug)]
 pub(in crate::config) struct Source {
     name: String,
@@ -52,12 +51,13 @@ pub(super) struct Line<'s> {
 }
 
 impl Source {
-    pub(super) fn new(name: String, text: String) -> Self {
+    /// Prepares `text` to be quoted. `name` is the file name to show.
+    pub(in crate::config) fn new(name: impl Into<String>, text: &str) -> Self {
         Self {
-            name,
-            line_feeds: line_feeds(&text, 0).collect(),
+            name: name.into(),
+            line_feeds: line_feeds(text, 0).collect(),
             file_length: text.len(),
-            text,
+            text: text.to_owned(),
             redacted: OnceLock::new(),
             appended: Vec::new(),
         }
@@ -156,11 +156,10 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::config::diagnostic::redact;
 
     #[test]
     fn positions_are_one_based_and_count_characters() {
-        let source = redact::source("a", "ab\r\né€x\n\tz");
+        let source = Source::new("a", "ab\r\né€x\n\tz");
 
         for (offset, line, column) in [
             (0, 1, 1),
@@ -179,7 +178,7 @@ mod tests {
 
     #[test]
     fn span_is_clipped_to_its_first_line() {
-        let source = redact::source("a", "[log]\r\nignore = [\n  1,\n]\n");
+        let source = Source::new("a", "[log]\r\nignore = [\n  1,\n]\n");
 
         // The lines start at the offsets 0, 7, 18 and 23. The expected span is relative to its
         // line.
@@ -204,7 +203,7 @@ mod tests {
             start in 0..40usize,
             length in 0..40usize,
         ) {
-            let source = redact::source("a", &text);
+            let source = Source::new("a", &text);
 
             let line = source.line(&(start..start + length));
             prop_assert!(line.text.get(line.span).is_some());
