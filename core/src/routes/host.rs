@@ -26,7 +26,7 @@ impl HostPattern {
         }
 
         let wildcard = text.starts_with("*.");
-        let authority = text.strip_prefix("*.").unwrap_or(text);
+        let authority = text.trim_prefix("*.");
         if authority.contains('*') {
             return Err("`*` is allowed only as the first label, as in `*.example.com`".to_owned());
         }
@@ -79,7 +79,7 @@ impl HostPattern {
 /// Returns the host of `authority`, without the port or a trailing dot.
 pub(super) fn from_authority(authority: &str) -> &str {
     let host = without_port(authority);
-    host.strip_suffix('.').unwrap_or(host)
+    host.trim_suffix('.')
 }
 
 fn without_port(authority: &str) -> &str {
@@ -97,9 +97,7 @@ fn is_domain_name(name: &str) -> bool {
 }
 
 fn is_ipv6_literal(name: &str) -> bool {
-    let address = name
-        .strip_prefix('[')
-        .and_then(|rest| rest.strip_suffix(']'));
+    let address = name.strip_circumfix('[', ']');
     address.is_some_and(|address| address.parse::<Ipv6Addr>().is_ok())
 }
 

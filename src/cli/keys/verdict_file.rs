@@ -240,7 +240,7 @@ impl ParsedFile {
 fn read_raw_rows(mut input: impl BufRead, visit: &mut dyn FnMut(RawRow)) -> Result<(), ReadError> {
     let mut start = Vec::new();
     (&mut input).take(START_BYTES).read_to_end(&mut start)?;
-    let start = start.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&start);
+    let start = start.trim_prefix(BYTE_ORDER_MARK);
     let input = BufReader::new(start.chain(input));
 
     if WORKBOOK_STARTS.iter().any(|magic| start.starts_with(magic)) {

@@ -174,7 +174,7 @@ impl Document {
 
     /// Parses `source`. `name` is the file name to show in messages.
     pub(super) fn parse(name: &str, source: &str) -> Result<Self, String> {
-        let source = source.strip_prefix('\u{FEFF}').unwrap_or(source);
+        let source = source.trim_prefix('\u{FEFF}');
         let root = yaml::parse(source).map_err(|error| printable(&format!("{name}:{error}")))?;
         let document = Self {
             name: name.to_owned(),

@@ -295,7 +295,7 @@ fn literal_block(text: &str, line_start: &str) -> String {
 /// Returns whether `text` has several lines, and a literal block (`|`) without further indicators
 /// preserves it.
 fn is_paragraph(text: &str) -> bool {
-    let lines = text.strip_suffix('\n').unwrap_or(text);
+    let lines = text.trim_suffix('\n');
     let has_outer_whitespace = lines.trim() != lines;
     let has_escapes = lines.contains(|character| character != '\n' && needs_escape(character));
 

@@ -113,7 +113,7 @@ impl Page {
         while let Some(prose) = parts.next() {
             let comments = prose
                 .lines()
-                .filter_map(|line| line.trim().strip_prefix("<!-- ")?.strip_suffix(" -->"));
+                .filter_map(|line| line.trim().strip_circumfix("<!-- ", " -->"));
             steps.extend(comments.map(Step::Comment));
             steps.extend(parts.next().map(Block::parse).map(Step::Block));
         }

@@ -38,7 +38,7 @@ impl<'a> RawJson<'a> {
     /// Decodes a string. Returns `None` for any other value, and for a string with an unpaired
     /// surrogate.
     pub(super) fn decode_string(self) -> Option<Cow<'a, str>> {
-        let content = self.0.strip_prefix('"')?.strip_suffix('"')?;
+        let content = self.0.strip_circumfix('"', '"')?;
         if content.contains('\\') {
             return serde_json::from_str(self.0).ok().map(Cow::Owned);
         }
@@ -61,10 +61,7 @@ impl<'a> RawJson<'a> {
 fn children(mut rest: &str) -> impl Iterator<Item = RawJson<'_>> {
     iter::from_fn(move || {
         rest = rest.trim_ascii_start();
-        rest = rest
-            .strip_prefix([',', ':'])
-            .unwrap_or(rest)
-            .trim_ascii_start();
+        rest = rest.trim_prefix([',', ':']).trim_ascii_start();
         if rest.starts_with([']', '}']) {
             return None;
         }

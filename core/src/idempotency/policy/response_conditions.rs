@@ -232,7 +232,7 @@ impl ResponseFields<'_> {
 }
 
 fn trim_start(content: &[u8]) -> &[u8] {
-    let content = content.strip_prefix(BYTE_ORDER_MARK).unwrap_or(content);
+    let content = content.trim_prefix(BYTE_ORDER_MARK);
     content.trim_ascii_start()
 }
 

@@ -78,7 +78,7 @@ pub fn decoy(original: &str, random: [u8; 16]) -> String {
 /// Returns the text inside a pair of double quotes, so that a decoy's padding goes inside them.
 /// Returns `None` for nested pairs, which bounds the recursion of [`decoy`].
 fn strip_quotes(text: &str) -> Option<&str> {
-    let unquoted = text.strip_prefix('"')?.strip_suffix('"')?;
+    let unquoted = text.strip_circumfix('"', '"')?;
     if unquoted.starts_with('"') {
         return None;
     }
