@@ -252,9 +252,7 @@ impl Store {
 
     /// See [`Backend::durability_risks`].
     pub(crate) fn durability_risks(&self) -> Vec<String> {
-        self.backend()
-            .map(Backend::durability_risks)
-            .unwrap_or_default()
+        self.backend().map_or_default(Backend::durability_risks)
     }
 
     /// Starts recording `metrics`, and polling the backend's health, which can suspend claims.

@@ -171,7 +171,7 @@ impl AdminClient {
             .uri(format!("http://{}{path}", self.address))
             .header(header::AUTHORIZATION, bearer)
             .header(header::CONTENT_TYPE, "application/json");
-        let body = body.map_or_else(Bytes::new, |json| Bytes::from(json.to_string()));
+        let body = body.map_or_default(|json| Bytes::from(json.to_string()));
 
         match block_on(send(head, body, LIMITS))? {
             Ok((status, text)) => Ok((status, serde_json::from_str(&text).ok())),

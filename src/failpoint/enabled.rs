@@ -246,7 +246,7 @@ fn point_name(point: Point) -> String {
     let found = named_points()
         .into_iter()
         .find(|(_, known)| *known == point);
-    found.map(|(name, _)| name).unwrap_or_default()
+    found.map_or_default(|(name, _)| name)
 }
 
 #[cfg(test)]

@@ -162,7 +162,7 @@ fn check_api(upstream: &Upstream, waiters: u64) -> Option<FailedCheck> {
 
 pub(super) fn unhealthy_addresses(upstream: &Upstream) -> Vec<CheckResult> {
     let availability = upstream.availability();
-    let all = availability.map_or(Vec::new(), |checks| checks.results());
+    let all = availability.map_or_default(|checks| checks.results());
 
     let unhealthy = all.iter().filter(|result| result.needs_attention(&all));
     unhealthy.cloned().collect()

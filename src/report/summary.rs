@@ -304,7 +304,7 @@ impl<'a> Rows<'a> {
                 text: match key.label {
                     Label::Text(text) => text,
                     Label::Refusals { cause } => {
-                        let cause = cause.map_or(String::new(), |cause| format!("; {cause}"));
+                        let cause = cause.map_or_default(|cause| format!("; {cause}"));
                         format!("refused by the API ({}){cause}", row.statuses_text())
                     }
                 },

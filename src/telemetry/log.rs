@@ -195,10 +195,7 @@ pub(crate) fn has_color(stream: &impl RawStream) -> bool {
 fn log_panics() {
     std::panic::set_hook(Box::new(|panic| {
         let message = panic.payload().downcast_ref::<&'static str>().copied();
-        let location = panic
-            .location()
-            .map(ToString::to_string)
-            .unwrap_or_default();
+        let location = panic.location().map_or_default(ToString::to_string);
 
         // The tests fail if they find this line. It bypasses the queue, which drops lines when it
         // is full and loses them when a test kills the process.

@@ -42,7 +42,7 @@ impl Balancer {
     pub(super) fn new(settings: &Settings, previous: Option<&Self>) -> Self {
         Self {
             resolver: Resolver::new(settings, previous.map(|old| &old.resolver)),
-            availability: previous.map_or_else(Arc::default, |old| Arc::clone(&old.availability)),
+            availability: previous.map_or_default(|old| Arc::clone(&old.availability)),
             has_health_checks: settings.health_uri.is_some(),
             turn: AtomicUsize::new(0),
             failing_limit_lock: Mutex::default(),

@@ -70,7 +70,7 @@ impl Resolver {
     /// Starts a task for each host name, which requires a runtime. Until its first answer, a
     /// name has the addresses that it has in `previous`, the resolver from before a reload.
     pub(super) fn new(settings: &Settings, previous: Option<&Self>) -> Self {
-        let old_endpoints = previous.map(Self::all).unwrap_or_default();
+        let old_endpoints = previous.map_or_default(Self::all);
         let mut known = Vec::new();
         let mut named = Vec::new();
         for target in &settings.targets {

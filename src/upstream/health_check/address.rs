@@ -46,8 +46,7 @@ impl Address {
 
     /// Returns for how long every answer has been a 2xx.
     pub(super) fn passing_for(&self) -> Duration {
-        self.passing_since
-            .map_or(Duration::ZERO, |since| since.elapsed())
+        self.passing_since.map_or_default(|since| since.elapsed())
     }
 
     /// Returns what an operator should see of the checks, if there has been one. A failure matters

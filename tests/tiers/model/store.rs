@@ -73,7 +73,7 @@ impl Protocol {
     }
 
     fn record_slot(&self, world: &World) -> RecordSlot {
-        world.record.map_or_else(RecordSlot::default, |stored| {
+        world.record.map_or_default(|stored| {
             let state = match stored.state {
                 RecordState::Claimed => State::Claimed,
                 RecordState::Completed(response) if response == stored.token => {
