@@ -1,6 +1,6 @@
 //! Lists the calls to the upstream that are running without a claim, for the report.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, mem::DropGuard, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -15,28 +15,19 @@ pub(crate) struct RunningCalls(Mutex<BTreeMap<u64, Instant>>);
 
 impl RunningCalls {
     /// Lists a call until the returned guard is dropped.
-    pub(crate) fn start(&self) -> RunningCall<'_> {
+    #[must_use]
+    pub(crate) fn start(&self) -> DropGuard<u64, impl FnOnce(u64)> {
         let mut calls = self.0.lock();
         let id = calls.last_key_value().map_or(0, |(last, _)| last + 1);
 
         calls.insert(id, Instant::now());
-        RunningCall { calls: self, id }
+        DropGuard::new(id, |id| {
+            self.0.lock().remove(&id);
+        })
     }
 
     /// Returns when each call started.
     pub(crate) fn running_since(&self) -> Vec<Instant> {
         self.0.lock().values().copied().collect()
-    }
-}
-
-#[must_use]
-pub(crate) struct RunningCall<'a> {
-    calls: &'a RunningCalls,
-    id: u64,
-}
-
-impl Drop for RunningCall<'_> {
-    fn drop(&mut self) {
-        self.calls.0.lock().remove(&self.id);
     }
 }

@@ -1,6 +1,6 @@
 //! Sends a request to the upstream to check a client's credentials.
 
-use std::time::Duration;
+use std::{mem::DropGuard, time::Duration};
 
 use bytes::Bytes;
 use http::{
@@ -294,43 +294,28 @@ pub(super) async fn send(
         needs_body,
     );
 
-    let mut guard = LookupGuard {
-        context,
-        route,
-        kind,
-        running_since: Some(Instant::now()),
-    };
+    let guard = DropGuard::new(Instant::now(), |started| {
+        record_abandoned(context, route, kind, started);
+    });
     let result = tokio::select! {
         result = timeout(response_timeout, call) => result.unwrap_or(Err(AuthError::TimedOut)),
         () = context.proxy.shutdown.reached(Phase::GraceExpired) => Err(AuthError::Draining),
     };
-    guard.running_since = None;
+    DropGuard::dismiss(guard);
     result
 }
 
 /// Counts a slow lookup as timed out if its request is dropped. HTTP/2 clients that give up before
 /// `upstream.response_timeout` would otherwise hide a frozen upstream from the report.
-struct LookupGuard<'a> {
-    context: &'a RequestContext,
-    route: &'a Route,
-    kind: LookupKind,
-    running_since: Option<Instant>,
-}
+fn record_abandoned(context: &RequestContext, route: &Route, kind: LookupKind, started: Instant) {
+    if started.elapsed() >= SLOW_CALL && route.policy.mode == Mode::Enforce {
+        let cause = Fault::ApiSlow
+            .because("was still running when the client left")
+            .about(kind);
+        let problem = Problem::new(ProblemType::UpstreamTimeout, "").with_cause(cause);
 
-impl Drop for LookupGuard<'_> {
-    fn drop(&mut self) {
-        if let Some(started) = self.running_since
-            && started.elapsed() >= SLOW_CALL
-            && self.route.policy.mode == Mode::Enforce
-        {
-            let cause = Fault::ApiSlow
-                .because("was still running when the client left")
-                .about(self.kind);
-            let problem = Problem::new(ProblemType::UpstreamTimeout, "").with_cause(cause);
-
-            let observations = self.context.config.observations(self.route);
-            observations.record_undelivered_problem(&problem);
-        }
+        let observations = context.config.observations(route);
+        observations.record_undelivered_problem(&problem);
     }
 }
 

@@ -4,6 +4,8 @@
 //! adds this instance's writes to the last measurement, and asks for an early poll when they reach
 //! 1% of the limit. That poll also reveals what other instances wrote.
 
+use std::mem::DropGuard;
+
 use parking_lot::Mutex;
 
 /// The smallest response whose write is passed to [`UsageEstimate::begin_write`]. Smaller ones
@@ -63,13 +65,6 @@ struct Counts {
     written_before_poll: u64,
 }
 
-/// Counts a write as unfinished until it is dropped.
-#[must_use]
-pub(in crate::store) struct PendingWrite<'a> {
-    estimate: &'a UsageEstimate,
-    bytes: u64,
-}
-
 impl UsageEstimate {
     /// Returns the estimated fraction of the limit that is in use, or 0 if there is no limit.
     pub(in crate::store) fn ratio(&self) -> f64 {
@@ -90,12 +85,15 @@ impl UsageEstimate {
         self.0.lock().measured.map(Space::ratio)
     }
 
-    pub(in crate::store) fn begin_write(&self, bytes: u64) -> PendingWrite<'_> {
+    /// Counts a write as unfinished until the result is dropped.
+    #[must_use]
+    pub(in crate::store) fn begin_write(&self, bytes: u64) -> DropGuard<u64, impl FnOnce(u64)> {
         self.0.lock().writing += bytes;
-        PendingWrite {
-            estimate: self,
-            bytes,
-        }
+        DropGuard::new(bytes, |bytes| {
+            let mut counts = self.0.lock();
+            counts.writing -= bytes;
+            counts.written += bytes;
+        })
     }
 
     /// Returns whether so much has been written that the next poll should start at once.
@@ -122,14 +120,6 @@ impl UsageEstimate {
         counts.written -= counts.written_before_poll;
         counts.written_before_poll = 0;
         counts.measured = measured;
-    }
-}
-
-impl Drop for PendingWrite<'_> {
-    fn drop(&mut self) {
-        let mut counts = self.estimate.0.lock();
-        counts.writing -= self.bytes;
-        counts.written += self.bytes;
     }
 }
 

@@ -4,7 +4,7 @@
 
 pub(super) mod trial;
 
-use std::{sync::Arc, time::Duration};
+use std::{mem::DropGuard, sync::Arc, time::Duration};
 
 use oncegate_core::idempotency::protocol::acquire::UpstreamNeed;
 use parking_lot::Mutex;
@@ -171,10 +171,9 @@ impl Availability {
     pub(crate) async fn wait(self: &Arc<Self>, arrived: Instant, need: UpstreamNeed) -> WaitState {
         let wakeup = Arc::new(Notify::new());
         let position = self.state.lock().queue.insert(arrived, need, &wakeup);
-        let _queued = Queued {
-            availability: self,
-            position,
-        };
+        let _queued = DropGuard::new(position, |position| {
+            self.update(|state| state.queue.remove(position));
+        });
 
         loop {
             match self.next_for(position, Instant::now()) {
@@ -316,19 +315,6 @@ impl State {
             self.turn = self.turn.wrapping_add(1);
         }
         selected
-    }
-}
-
-/// Keeps a waiter in the queue until it is dropped.
-struct Queued<'a> {
-    availability: &'a Availability,
-    position: Position,
-}
-
-impl Drop for Queued<'_> {
-    fn drop(&mut self) {
-        self.availability
-            .update(|state| state.queue.remove(self.position));
     }
 }
 
