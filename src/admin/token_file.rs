@@ -189,6 +189,8 @@ fn check_access(file: Access, directory: Access, user: u32) -> Result<(), Distru
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     const USER: u32 = 1000;
@@ -223,9 +225,6 @@ mod tests {
         rustix::fs::mkfifoat(rustix::fs::CWD, &file.path, Mode::RUSR).unwrap();
 
         let error = file.read_or_create().unwrap_err();
-        assert!(matches!(
-            error,
-            TokenFileError::Untrusted(Distrust::NotRegular)
-        ));
+        assert_matches!(error, TokenFileError::Untrusted(Distrust::NotRegular));
     }
 }

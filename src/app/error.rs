@@ -127,6 +127,8 @@ fn bind_hint(error: &io::Error) -> &'static str {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -134,10 +136,10 @@ mod tests {
         let file = std::path::PathBuf::from("oncegate.db");
 
         let unusable = AppError::from(OpenError::Unusable("evicts".to_owned()));
-        assert!(matches!(unusable, AppError::StoreUnusable(_)));
+        assert_matches!(unusable, AppError::StoreUnusable(_));
 
         let in_use = AppError::from(OpenError::InUse(file.clone()));
-        assert!(matches!(in_use, AppError::StoreFile(_)));
+        assert_matches!(in_use, AppError::StoreFile(_));
 
         let broken = OpenError::File {
             path: file,

@@ -14,7 +14,7 @@
 //! | `SettingsUnreadable`: a mark is not ruled out | Yes | No | Yes |
 //! | `Full`, `LowDisk` | Yes | Yes | Yes |
 
-use std::{collections::VecDeque, time::Duration};
+use std::{assert_matches, collections::VecDeque, time::Duration};
 
 use async_trait::async_trait;
 use futures_util::poll;
@@ -744,8 +744,9 @@ async fn outcome_that_is_deleted_between_its_two_reads_does_not_free_its_key() {
 
         let retry = try_claim(&store, KEY, OTHER_TOKEN).await;
 
-        assert!(
-            matches!(retry, Err(StoreError::NotLoaded(LoadError::Disappeared))),
+        assert_matches!(
+            retry,
+            Err(StoreError::NotLoaded(LoadError::Disappeared)),
             "{kind:?}: {retry:?}"
         );
     }
@@ -762,10 +763,10 @@ async fn record_that_replaces_another_between_its_two_reads_is_not_taken_for_it(
     store_large_outcome(&store, KEY, OTHER_TOKEN, StateKind::Completed).await;
     faults.lock().next_reads.push_back(old_head);
 
-    assert!(matches!(
+    assert_matches!(
         store.read(&id).await,
         Err(StoreError::NotLoaded(LoadError::Disappeared))
-    ));
+    );
 }
 
 #[tokio::test]
@@ -889,10 +890,10 @@ async fn deletions_report_a_failed_write() {
     faults.lock().next_reads.push_back(Ok(Some(corrupt_row())));
 
     let deleted = store.swap(&id, Expect::Unreadable, &Write::Delete).await;
-    assert!(matches!(deleted, Err(StoreError::Busy(_))));
+    assert_matches!(deleted, Err(StoreError::Busy(_)));
 
     let purged = store.purge(&id, token).await;
-    assert!(matches!(purged, Err(StoreError::Busy(_))));
+    assert_matches!(purged, Err(StoreError::Busy(_)));
 }
 
 #[tokio::test]
@@ -913,9 +914,6 @@ async fn store_is_unreachable_until_it_is_open() {
     ];
 
     for error in errors {
-        assert!(
-            matches!(error, Some(StoreError::Unreachable(_))),
-            "{error:?}"
-        );
+        assert_matches!(error, Some(StoreError::Unreachable(_)));
     }
 }

@@ -340,6 +340,8 @@ fn is_refused(error: &hyper::Error) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use http::{Method, Request};
     use tokio::{io::AsyncWriteExt, net::UnixStream};
 
@@ -399,7 +401,7 @@ mod tests {
         let error = Http2Connection::handshake(Box::new(socket), "http")
             .await
             .unwrap_err();
-        assert!(matches!(error, ConnectError::Handshake(_)), "{error}");
+        assert_matches!(error, ConnectError::Handshake(_), "{error}");
     }
 
     /// Returns a stream on a new connection, and the server's end of that connection.

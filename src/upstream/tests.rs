@@ -5,7 +5,7 @@ mod linger;
 mod reuse;
 mod send_errors;
 
-use std::{io, path::PathBuf, time::Duration};
+use std::{assert_matches, io, path::PathBuf, time::Duration};
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 use http_body::Frame;
@@ -384,7 +384,7 @@ async fn unresolvable_host_is_resolve_error() {
 
     let failure = checkout_any(&upstream).await.unwrap_err();
 
-    assert!(matches!(failure, ConnectError::Resolve(_)));
+    assert_matches!(failure, ConnectError::Resolve(_));
 }
 
 #[tokio::test]
@@ -440,7 +440,7 @@ async fn unaccepted_connection_times_out() {
 
     let (_queued, failure) = fill_backlog(&upstream).await;
 
-    assert!(matches!(failure, ConnectError::ConnectTimeout));
+    assert_matches!(failure, ConnectError::ConnectTimeout);
 }
 
 #[tokio::test]
@@ -456,7 +456,7 @@ async fn full_unix_socket_backlog_is_retried() {
     settings.connect_timeout = Duration::from_millis(100);
     let short_timeout = Upstream::new(settings.clone());
     let (_queued, failure) = fill_backlog(&short_timeout).await;
-    assert!(matches!(failure, ConnectError::ConnectTimeout));
+    assert_matches!(failure, ConnectError::ConnectTimeout);
 
     // A retry succeeds once the listener has accepted a connection.
     settings.connect_timeout = TEST_TIMEOUT;

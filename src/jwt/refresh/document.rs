@@ -137,6 +137,8 @@ fn max_age(directive: &str) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use http::HeaderValue;
 
     use super::*;
@@ -152,7 +154,7 @@ mod tests {
         assert_eq!(read_file(&path).await.unwrap().len(), MAX_JWKS_BYTES);
 
         write(&dir, &padded(MAX_JWKS_BYTES + 1));
-        assert!(matches!(read_file(&path).await, Err(LoadError::TooLarge)));
+        assert_matches!(read_file(&path).await, Err(LoadError::TooLarge));
     }
 
     fn ttl_seconds(lines: &[&'static str]) -> u64 {

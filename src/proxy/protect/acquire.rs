@@ -248,7 +248,7 @@ impl SeenCauses {
 
 #[cfg(test)]
 mod tests {
-    use std::{sync::Arc, time::Duration};
+    use std::{assert_matches, sync::Arc, time::Duration};
 
     use oncegate_core::{idempotency::policy::InFlight, routes::Route};
 
@@ -285,13 +285,10 @@ mod tests {
         };
         let found = io.claim(expect, previous).await.unwrap();
         let step = acquirer.next_step(found, &wait, &io);
-        assert!(matches!(step, Step::Wait(_)), "{step:?}");
+        assert_matches!(step, Step::Wait(_));
 
         acquirer.last_transition = claim::tests::time_ago(window);
         let step = acquirer.next_step(Event::Done, &wait, &io);
-        assert!(
-            matches!(step, Step::Reject(Rejection::InProgress { .. })),
-            "{step:?}"
-        );
+        assert_matches!(step, Step::Reject(Rejection::InProgress { .. }));
     }
 }

@@ -280,6 +280,8 @@ impl Backend for MemoryBackend {
 /// These tests use a shard directly, because the trait does not show the removal of expired rows.
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use oncegate_core::idempotency::{
         CallerTag, ClaimToken, Expect, Fingerprint, Record, RouteName, WallMillis, Write,
         protocol::swap::Transition,
@@ -353,7 +355,7 @@ mod tests {
         let renewed = swap(&mut shard, id, HOLDER, &renewal, at(5));
         assert_eq!(renewed, Written::Changed);
         let refused = swap(&mut shard, id, Expect::Absent, &claim, at(6));
-        assert!(matches!(refused, Written::Conflict(Some(_))));
+        assert_matches!(refused, Written::Conflict(Some(_)));
 
         // Only the expiry time of the renewal remains.
         assert_eq!(shard.expiries, BTreeSet::from([(at(55), id)]));

@@ -364,6 +364,8 @@ impl Store {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use oncegate_core::idempotency::SwapResult;
 
     use super::*;
@@ -413,10 +415,10 @@ mod tests {
         store.identity.unmarked_until.revoke();
         // No read is valid and a new one fails, so a mark cannot be ruled out.
         faults.lock().settings_error = Some(|| StoreError::Unreachable("a test".into()));
-        assert!(matches!(
+        assert_matches!(
             try_claim(&store, 1, 1).await,
             Err(StoreError::UnsafeClaim(SuspendReason::SettingsUnreadable))
-        ));
+        );
         store.ping().await.unwrap_err();
 
         // The new read finds no mark.
@@ -429,10 +431,10 @@ mod tests {
         let marked = settings(copying());
         let swap = store.swap_settings(Some(&unmarked), Some(&marked));
         swap.await.unwrap();
-        assert!(matches!(
+        assert_matches!(
             try_claim(&store, 3, 3).await,
             Err(StoreError::UnsafeClaim(SuspendReason::Moved))
-        ));
+        );
     }
 
     #[test]

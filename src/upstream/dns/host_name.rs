@@ -197,6 +197,7 @@ impl State {
 #[cfg(test)]
 mod tests {
     use std::{
+        assert_matches,
         future::{pending, ready},
         io,
         net::{IpAddr, Ipv4Addr},
@@ -241,8 +242,8 @@ mod tests {
         let shared = name.begin_resolution();
         assert!(second.as_mut().now_or_never().is_none());
         name.end_resolution(shared, Ok(vec![ADDRESS]));
-        assert!(matches!(first.now_or_never(), Some(Ok(()))));
-        assert!(matches!(second.now_or_never(), Some(Ok(()))));
+        assert_matches!(first.now_or_never(), Some(Ok(())));
+        assert_matches!(second.now_or_never(), Some(Ok(())));
         assert!(!name.is_in_doubt(ADDRESS));
     }
 

@@ -320,6 +320,8 @@ impl State {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use futures_util::FutureExt;
     use http::{StatusCode, uri::PathAndQuery};
     use tokio::{net::UnixListener, task::JoinHandle, time::sleep};
@@ -614,6 +616,6 @@ mod tests {
         assert!((&mut connecting).now_or_never().is_none());
         availability.record_check(&endpoints[0], status(503), Duration::ZERO);
 
-        assert!(matches!(connecting.await, Err(ConnectError::Down)));
+        assert_matches!(connecting.await, Err(ConnectError::Down));
     }
 }

@@ -423,6 +423,8 @@ fn advance_match(matched: usize, byte: u8) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use test_support::disconnect;
     use tokio::{
         io::{AsyncReadExt, BufWriter},
@@ -531,7 +533,7 @@ mod tests {
         socket.read_exact(&mut response).await.unwrap();
         assert_eq!(&response, b"response");
         // Closing with unread data produces either EOF or a reset.
-        assert!(matches!(socket.read(&mut response).await, Ok(0) | Err(_)));
+        assert_matches!(socket.read(&mut response).await, Ok(0) | Err(_));
     }
 
     #[tokio::test]

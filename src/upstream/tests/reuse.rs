@@ -1,6 +1,7 @@
 //! Tests for HTTP/1.1 connection reuse.
 
 use std::{
+    assert_matches,
     pin::Pin,
     task::{Context, Poll},
 };
@@ -416,6 +417,6 @@ async fn no_address_is_tried_after_the_connect_timeout() {
         )
         .await;
 
-    assert!(matches!(result, Err(ConnectError::ConnectTimeout)));
+    assert_matches!(result, Err(ConnectError::ConnectTimeout));
     assert_eq!(pool(&fixture.upstream).len(), 1);
 }

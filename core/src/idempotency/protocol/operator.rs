@@ -334,7 +334,7 @@ impl Resolution {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
+    use std::{assert_matches, time::Duration};
 
     use http::StatusCode;
 
@@ -539,10 +539,7 @@ mod tests {
                 let completed = slot.clone();
 
                 let result = slot.swap(expect, &write, now);
-                assert!(
-                    matches!(result, SwapResult::Conflict { .. }),
-                    "{action:?} on {name}"
-                );
+                assert_matches!(result, SwapResult::Conflict { .. }, "{action:?} on {name}");
                 assert_eq!(slot, completed);
             }
         }

@@ -6,7 +6,7 @@
 mod damaged_files;
 mod io_errors;
 
-use std::{collections::BTreeMap, fs, path::PathBuf, sync::Arc};
+use std::{assert_matches, collections::BTreeMap, fs, path::PathBuf, sync::Arc};
 
 use bytes::Bytes;
 use futures_util::future::poll_immediate;
@@ -391,7 +391,7 @@ fn backlog_rejects_only_new_claims() {
     writes.run(database);
 
     let rejected = is_applied(new_claim);
-    assert!(matches!(rejected, Err(StoreError::Busy(_))), "{rejected:?}");
+    assert_matches!(rejected, Err(StoreError::Busy(_)));
     assert!(is_applied(completion).unwrap());
     assert!(!is_applied(retry).unwrap());
     assert_eq!(count_rows(&open_database(&dir)), 1);
@@ -409,10 +409,7 @@ async fn full_store_rejects_only_new_claims() {
 
     let rejected = claim(&store, 2).await;
 
-    assert!(
-        matches!(rejected, Err(StoreError::Suspended(_))),
-        "{rejected:?}"
-    );
+    assert_matches!(rejected, Err(StoreError::Suspended(_)));
     assert_applied(complete(&store, 1, b"paid").await);
 }
 
@@ -432,10 +429,7 @@ async fn outcome_that_times_out_is_indeterminate_and_still_written() {
     tokio::time::resume();
     resume.send(()).unwrap();
 
-    assert!(
-        matches!(timed_out, Err(StoreError::Indeterminate(_))),
-        "{timed_out:?}"
-    );
+    assert_matches!(timed_out, Err(StoreError::Indeterminate(_)));
     drop(store);
     let reopened = open_store(&dir, WALL);
     assert_eq!(state(&reopened, 1).await, Some(paid().state));
@@ -451,7 +445,7 @@ async fn full_queue_is_busy_until_it_drains() {
     let store = store_over(backend);
 
     let rejected = claim(&store, 1).await;
-    assert!(matches!(rejected, Err(StoreError::Busy(_))));
+    assert_matches!(rejected, Err(StoreError::Busy(_)));
 
     let id = record_id(1);
     let write = claim_write(1);
@@ -749,14 +743,15 @@ async fn corrupt_record_blocks_its_key_until_released() {
             (Expect::AnyState(token(1)), Write::Delete),
         ] {
             let swapped = swap(&store, number, expect, write).await;
-            assert!(
-                matches!(swapped, Err(StoreError::Corrupt(_))),
+            assert_matches!(
+                swapped,
+                Err(StoreError::Corrupt(_)),
                 "record {number}: {swapped:?}"
             );
         }
 
         let read = store.read(&record_id(number)).await;
-        assert!(matches!(read, Err(StoreError::Corrupt(_))));
+        assert_matches!(read, Err(StoreError::Corrupt(_)));
     }
 
     // Other records are unaffected.
@@ -783,10 +778,7 @@ async fn corrupt_record_blocks_its_key_until_released() {
 
         assert_applied(swap(&store, number, Expect::Absent, claim_write(2)).await);
         let when_valid = release().await.unwrap();
-        assert!(matches!(
-            when_valid,
-            SwapResult::Conflict { current: Some(_) }
-        ));
+        assert_matches!(when_valid, SwapResult::Conflict { current: Some(_) });
     }
     drop(store);
 

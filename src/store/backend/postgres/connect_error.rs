@@ -176,6 +176,8 @@ pub(super) fn describe_error(error: &Error) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -189,7 +191,7 @@ mod tests {
         ] {
             let error = ConnectError::new(cause, String::new()).to_store_error();
 
-            assert!(matches!(error, StoreError::Refused(_)), "{cause:?}");
+            assert_matches!(error, StoreError::Refused(_), "{cause:?}");
         }
     }
 }

@@ -1,5 +1,7 @@
 //! Access control on the admin listener.
 
+use std::assert_matches;
+
 use crate::support::{
     client::Req,
     proxy::{ADMIN_TOKEN, Proxy},
@@ -147,7 +149,7 @@ fn content_security_policy_forbids_other_origins_and_html_strings() {
 
     for directive in others {
         let (_name, sources) = directive.split_once(' ').unwrap();
-        assert!(matches!(sources, "'self'" | "'none'"), "{directive}");
+        assert_matches!(sources, "'self'" | "'none'", "{directive}");
     }
 }
 

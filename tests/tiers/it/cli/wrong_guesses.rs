@@ -1,5 +1,7 @@
 //! A command, flag or setting that a new user guesses is refused, with a hint at what was meant.
 
+use std::assert_matches;
+
 use crate::support::proxy::{CliOutput, run_cli, run_cli_with_env};
 
 fn run_line(line: &str) -> CliOutput {
@@ -42,10 +44,7 @@ fn guessed_command_or_flag_gets_one_tip() {
             .lines()
             .filter(|line| line.contains("tip:"))
             .collect();
-        assert!(
-            matches!(tips[..], [tip] if tip.ends_with(&format!("exists: '{meant}'"))),
-            "{line}: {output:?}"
-        );
+        assert_matches!(tips[..], [tip] if tip.ends_with(&format!("exists: '{meant}'")), "{line}: {output:?}");
     }
 }
 

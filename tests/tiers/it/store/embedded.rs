@@ -1,7 +1,7 @@
 //! Tests the embedded store's files: durability across restarts, locking, and errors for missing or
 //! damaged files.
 
-use std::{fs, os::unix::fs::PermissionsExt};
+use std::{assert_matches, fs, os::unix::fs::PermissionsExt};
 
 use oncegate_core::idempotency::State;
 
@@ -165,10 +165,10 @@ async fn second_open_is_rejected() {
     assert!(message.contains("stop the other process"), "{message}");
 
     // The failed attempt closed a descriptor of the file, which must not release the lock.
-    assert!(matches!(
+    assert_matches!(
         fs::File::open(store_path(&dir)).unwrap().try_lock(),
         Err(fs::TryLockError::WouldBlock)
-    ));
+    );
     first.ping().await.unwrap();
     drop(first);
     open(Location::File(store_path(&dir)))

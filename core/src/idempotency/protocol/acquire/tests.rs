@@ -3,6 +3,8 @@
 
 mod other_operation;
 
+use std::assert_matches;
+
 use http::StatusCode;
 
 use super::*;
@@ -576,7 +578,7 @@ fn cancellation_takes_over_only_after_a_probe_has_shown_absence() {
         request.next(NOT_EXECUTED)
     };
     assert_eq!(after_a_miss(SETTLE - SECOND), still_unknown());
-    assert!(matches!(after_a_miss(SETTLE), Step::Claim { .. }));
+    assert_matches!(after_a_miss(SETTLE), Step::Claim { .. });
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! Tests for the record format: golden files, round trips and corrupt input.
 
+use std::assert_matches;
+
 use http::HeaderName;
 use proptest::{collection::vec, option, prelude::*};
 
@@ -426,8 +428,9 @@ fn truncation_and_trailing_bytes_are_rejected() {
 
         for length in 0..bytes.len() {
             let result = decoded(bytes[..length].to_vec());
-            assert!(
-                matches!(result, Err(DecodeError::Corrupt(_))),
+            assert_matches!(
+                result,
+                Err(DecodeError::Corrupt(_)),
                 "{name}, the first {length} bytes: {result:?}"
             );
         }

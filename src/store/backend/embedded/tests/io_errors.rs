@@ -1,6 +1,8 @@
 //! After an I/O error other than a lack of space, the store writes nothing more. It still replays,
 //! and loses no acknowledged write.
 
+use std::assert_matches;
+
 use oncegate_core::idempotency::protocol::decide::StoreFailure;
 use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 use test_support::isolation::in_child_process;
@@ -54,7 +56,7 @@ fn populated(dir: &TempDir) -> Database {
 
 #[track_caller]
 fn assert_frozen<T: std::fmt::Debug>(result: Result<T, StoreError>) {
-    assert!(matches!(result, Err(StoreError::Frozen(_))), "{result:?}");
+    assert_matches!(result, Err(StoreError::Frozen(_)));
 }
 
 /// Checks a [`populated`] store after a failure. Then restarts it, checks it again and returns it.
@@ -109,10 +111,7 @@ async fn fail_each_page_of(write: impl AsyncFn(&Store) -> Result<SwapResult, Sto
             assert!(allowed_bytes > 0, "the write never failed");
             return;
         }
-        assert!(
-            matches!(swapped, Err(StoreError::Indeterminate(_))),
-            "{swapped:?}"
-        );
+        assert_matches!(swapped, Err(StoreError::Indeterminate(_)));
         assert_frozen_until_restart(store, &dir).await;
     }
 }
@@ -139,10 +138,7 @@ async fn write_that_lacks_space_is_refused_and_later_ones_succeed() {
 
     let large_body = vec![7; 100_000];
     let swapped = complete(&store, CLAIMED, &large_body).await;
-    assert!(
-        matches!(swapped, Err(StoreError::Suspended(SuspendReason::LowDisk))),
-        "{swapped:?}"
-    );
+    assert_matches!(swapped, Err(StoreError::Suspended(SuspendReason::LowDisk)));
     assert_eq!(state(&store, CLAIMED).await, Some(State::Claimed));
 
     wait_until(async || store.ping().await.is_ok()).await;

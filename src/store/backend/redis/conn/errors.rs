@@ -306,6 +306,8 @@ pub(crate) fn is_misconfiguration(error: &RedisError) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     /// Parses a RESP error line.
@@ -359,7 +361,7 @@ mod tests {
              on @user_script:23.",
         ] {
             let classified = to_store_error(error(line));
-            assert!(matches!(classified, StoreError::Refused(_)), "{line}");
+            assert_matches!(classified, StoreError::Refused(_), "{line}");
         }
     }
 
@@ -373,12 +375,12 @@ mod tests {
             "-WHATEVER comes in the next version",
         ] {
             let classified = to_store_error(error(line));
-            assert!(matches!(classified, StoreError::Indeterminate(_)), "{line}");
+            assert_matches!(classified, StoreError::Indeterminate(_), "{line}");
         }
 
         let broken_pipe = std::io::Error::from(std::io::ErrorKind::BrokenPipe);
         let classified = to_store_error(broken_pipe.into());
-        assert!(matches!(classified, StoreError::Indeterminate(_)));
+        assert_matches!(classified, StoreError::Indeterminate(_));
     }
 
     #[test]
@@ -387,7 +389,7 @@ mod tests {
 
         let classified = to_store_error(error(line));
 
-        assert!(matches!(classified, StoreError::Corrupt(_)));
+        assert_matches!(classified, StoreError::Corrupt(_));
     }
 
     #[test]

@@ -118,6 +118,8 @@ pub(super) fn parse_server_info(info: &str) -> ServerInfo {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     const EPOCH: Epoch = Epoch([1; 16]);
@@ -200,10 +202,7 @@ mod tests {
         for values in [vec![], vec![Value::Nil, text("5"), epoch()]] {
             let parsed = PollReply::parse(values, 1);
 
-            assert!(
-                matches!(parsed, Err(StoreError::Indeterminate(_))),
-                "{parsed:?}"
-            );
+            assert_matches!(parsed, Err(StoreError::Indeterminate(_)));
         }
     }
 
@@ -264,10 +263,7 @@ mod tests {
         ] {
             let parsed = PartitionReply::parse(Value::Array(values));
 
-            assert!(
-                matches!(parsed, Err(StoreError::Indeterminate(_))),
-                "{parsed:?}"
-            );
+            assert_matches!(parsed, Err(StoreError::Indeterminate(_)));
         }
     }
 

@@ -167,6 +167,8 @@ fn check_replica_count(info: &str, options: &ConnectOptions) -> Option<SettingWa
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     const GOOD_INFO: &str = "\
@@ -259,7 +261,7 @@ mod tests {
         // Loading takes precedence over other problems.
         let loading_and_evicting = loading.replace("noeviction", "allkeys-lru");
         let result = check_primary_info(&loading_and_evicting, &standalone());
-        assert!(matches!(result, Err(NodeError::NotReady(_))));
+        assert_matches!(result, Err(NodeError::NotReady(_)));
     }
 
     #[test]

@@ -205,6 +205,8 @@ fn parse_written(id: &RecordId, reply: Value) -> Result<Written, StoreError> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -222,8 +224,9 @@ mod tests {
         ] {
             let parsed = parse_written(&RecordId([1; 32]), reply.clone());
 
-            assert!(
-                matches!(parsed, Err(StoreError::Indeterminate(_))),
+            assert_matches!(
+                parsed,
+                Err(StoreError::Indeterminate(_)),
                 "{reply:?}: {parsed:?}"
             );
         }

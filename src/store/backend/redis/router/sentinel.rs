@@ -266,6 +266,8 @@ fn classify_error(error: &RedisError) -> NodeError {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     /// Parses a RESP error line.
@@ -398,9 +400,6 @@ mod tests {
 
         let selected = selected_port(vec![dead(), near_maxclients]);
 
-        assert!(
-            matches!(selected, Err(NodeError::NotReady(_))),
-            "{selected:?}"
-        );
+        assert_matches!(selected, Err(NodeError::NotReady(_)));
     }
 }

@@ -1,7 +1,7 @@
 //! The recipes in `docs/examples/webhooks.toml`, in front of a handler that verifies each
 //! sender's signature.
 
-use std::io::Write as _;
+use std::{assert_matches, io::Write as _};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use flate2::{Compression, write::GzEncoder};
@@ -555,10 +555,7 @@ fn assert_other_content_types_are_refused(proxy: &Proxy, delivery: &Req, untyped
         "text/xml",
     ] {
         let response = proxy.send(&untyped.clone().header("Content-Type", content_type));
-        assert!(
-            matches!(response.status, 400 | 422),
-            "{content_type}: {response:?}"
-        );
+        assert_matches!(response.status, 400 | 422, "{content_type}: {response:?}");
     }
 }
 

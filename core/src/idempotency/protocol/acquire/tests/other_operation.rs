@@ -1,5 +1,7 @@
 //! A request without a key finds the record of one that has other headers.
 
+use std::assert_matches;
+
 use super::*;
 
 const WINDOW: Duration = Duration::from_secs(60);
@@ -110,7 +112,7 @@ fn ending_a_window_needs_what_a_new_key_needs() {
     let mut request = switching_off(OnUnknown::Hold);
     request.upstream = UpstreamAccess::Down;
     let step = request.next(finished(ON));
-    assert!(matches!(step, Step::WaitForUpstream { .. }), "{step:?}");
+    assert_matches!(step, Step::WaitForUpstream { .. });
 
     let mut request = switching_off(OnUnknown::Hold);
     request.upstream = UpstreamAccess::Trial;

@@ -1,5 +1,7 @@
 //! Table-driven tests of `admit`.
 
+use std::assert_matches;
+
 use http::{HeaderValue, Method};
 
 use super::*;
@@ -110,8 +112,9 @@ fn invalid_key_is_rejected_even_if_optional() {
 
         for value in invalid_values {
             let admission = admit_post(&policy, &[("idempotency-key", value)]);
-            assert!(
-                matches!(admission, Admission::Reject(Rejection::KeyInvalid(_))),
+            assert_matches!(
+                admission,
+                Admission::Reject(Rejection::KeyInvalid(_)),
                 "`{}` is {admission:?}",
                 value.escape_ascii()
             );
