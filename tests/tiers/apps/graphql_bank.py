@@ -18,8 +18,7 @@ logging.disable()
 SCHEMA = """
 input Details { to: String!, amount: Int!, reference: String }
 type Entry { id: Int!, reference: String, status: String }
-type User { id: ID! }
-type Query { me: User, transfers(reference: String!): [Entry!]! }
+type Query { transfers(reference: String!): [Entry!]! }
 type Mutation {
     createTransfer(input: Details!): Entry
     createRefund(input: Details!): Entry
@@ -50,10 +49,6 @@ def insert_into(table):
     return resolve
 
 
-def resolve_me(_: None, info: GraphQLResolveInfo) -> dict[str, str]:
-    return {"id": user_of(info)}
-
-
 def resolve_transfers(_: None, info: GraphQLResolveInfo, reference: str) -> list[dict[str, int | str]]:
     with connect() as database:
         statement = "SELECT id FROM transfers WHERE owner = ? AND request_id = ?"
@@ -62,7 +57,6 @@ def resolve_transfers(_: None, info: GraphQLResolveInfo, reference: str) -> list
 
 
 query = QueryType()
-query.set_field("me", resolve_me)
 query.set_field("transfers", resolve_transfers)
 
 mutation = MutationType()

@@ -1,15 +1,25 @@
 //! Apollo Client and Apollo Server, with the example file for GraphQL between them. Only its
 //! addresses are changed.
 
+use std::net::SocketAddr;
+
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
 use crate::{
     clients::Client,
+    scenarios::{self, key_of},
     server::Server,
     support::{
-        client::Req, drill::Drill, fault_relay::FaultRelay, http1::Address, metrics::Scrape,
-        port::ReservedPort, proxy::Proxy, repo::read_repo_file,
+        client::Req,
+        comparison::{Difference, assert_same_except},
+        drill::Drill,
+        fault_relay::FaultRelay,
+        http1::Address,
+        metrics::Scrape,
+        port::ReservedPort,
+        proxy::Proxy,
+        repo::read_repo_file,
     },
     tools,
 };
@@ -19,69 +29,168 @@ const HASH: &[u8] = b"sha256Hash";
 /// Occurs in every request with the text of a mutation.
 const QUERY: &[u8] = b"mutation Create";
 
-const TRANSFER: &str =
-    "mutation CreateTransfer($input: Details!) { createTransfer(input: $input) { id userErrors } }";
-const REFUND: &str =
-    "mutation CreateRefund($input: Details!) { createRefund(input: $input) { id userErrors } }";
+const EXAMPLE: &str = "docs/examples/graphql.toml";
+
+const TRANSFER: &str = "mutation CreateTransfer($input: Details!) { \
+                        createTransfer(input: $input) { id userErrors { code } } }";
+
+/// A GraphQL server without any idempotency handling.
+struct Api {
+    address: SocketAddr,
+    /// Where the server answers the tests' own requests.
+    control: Address,
+    _server: Server,
+    _ports: Vec<ReservedPort>,
+}
+
+impl Api {
+    fn apollo() -> Self {
+        let (api, control) = (ReservedPort::new(), ReservedPort::new());
+        let mut command = tools::node("apollo/server.js");
+        command.arg(api.address.port().to_string());
+        command.arg(control.address.port().to_string());
+
+        Self {
+            address: api.address,
+            control: Address::Tcp(control.address),
+            _server: Server::start(&mut command, control.address),
+            _ports: vec![api, control],
+        }
+    }
+
+    fn django() -> Self {
+        let port = ReservedPort::new();
+        let mut gunicorn = tools::python();
+        gunicorn.args(["-m", "gunicorn", "--chdir=apollo", "django_server"]);
+        gunicorn.args(["--preload", "--timeout=0", "--graceful-timeout=1"]);
+        gunicorn.args(["--no-control-socket", "--log-level=error"]);
+        gunicorn.arg(format!("--bind={}", port.address));
+
+        Self {
+            address: port.address,
+            control: Address::Tcp(port.address),
+            _server: Server::start(&mut gunicorn, port.address),
+            _ports: vec![port],
+        }
+    }
+
+    fn rows(&self) -> Vec<Value> {
+        serde_json::from_value(Req::get("/rows").send(&self.control).json()).unwrap()
+    }
+
+    /// Returns the recipient of each transfer, in order.
+    fn recipients(&self) -> String {
+        let rows = self.rows();
+        Vec::from_iter(rows.iter().map(|row| row["to"].as_str().unwrap())).join(" ")
+    }
+}
+
+/// Runs `application.js` against a new server, once directly and once through oncegate.
+fn compare(start_api: fn() -> Api, credentials: &str) {
+    let run = |file| {
+        let api = start_api();
+        let mut script = tools::node("apollo/application.js");
+        script.arg(credentials);
+        (scenarios::run(script, api.address, file), api.recipients())
+    };
+    let file = read_repo_file(EXAMPLE);
+    let (direct, direct_recipients) = run(None);
+    let (proxied, recipients) = run(Some(&file));
+
+    let intended = [
+        Difference {
+            scenario: "expiry after the payment",
+            proxied: json!("409 caller-changed"),
+            reason: "the renewed retry would pay again, and may come from another user",
+        },
+        Difference {
+            scenario: "second click",
+            proxied: json!(["twice-1", "twice-1"]),
+            reason: "the duplicate gets a replay",
+        },
+        Difference {
+            scenario: "lost response",
+            proxied: json!("lost-1"),
+            reason: "the probe finds the first transfer",
+        },
+        Difference {
+            scenario: "API outage",
+            proxied: json!(["502 upstream-unreachable", "api-1"]),
+            reason: "the network error has a status",
+        },
+        Difference {
+            scenario: "store outage",
+            proxied: json!(["alice", "503 store-unavailable", "store-1"]),
+            reason: "a transfer that cannot be recorded is refused",
+        },
+    ];
+    assert_same_except(&direct, &proxied, &intended);
+
+    assert_eq!(
+        recipients,
+        "success decline expired late twice lost api store"
+    );
+    assert_eq!(
+        direct_recipients,
+        "success decline expired late late twice twice lost lost api store store"
+    );
+}
+
+#[test]
+fn application_sees_the_same_with_apollo_server() {
+    compare(Api::apollo, "tokens");
+}
+
+#[test]
+fn application_sees_the_same_with_django() {
+    compare(Api::django, "cookies");
+}
 
 /// Apollo Server behind oncegate, with a relay on each side of oncegate.
 struct Deployment {
     client_relay: FaultRelay,
     proxy: Proxy,
     api_relay: FaultRelay,
-    control: Address,
-    _server: Server,
-    _ports: [ReservedPort; 2],
+    api: Api,
 }
 
 impl Deployment {
     fn start() -> Self {
-        let api = ReservedPort::new();
-        let control = ReservedPort::new();
-        let mut command = tools::node("apollo/server.js");
-        command.arg(api.address.port().to_string());
-        command.arg(control.address.port().to_string());
-        let server = Server::start(&mut command, control.address);
-
+        let api = Api::apollo();
         let api_relay = FaultRelay::start(Address::Tcp(api.address));
         let api_url = format!("http://{}", api_relay.address());
-        let file = read_repo_file("docs/examples/graphql.toml");
-        let proxy = Proxy::with_printed_file(&api_url, &file);
+        let proxy = Proxy::with_printed_file(&api_url, &read_repo_file(EXAMPLE));
 
         Self {
             client_relay: FaultRelay::start(proxy.address().clone()),
             proxy,
             api_relay,
-            control: Address::Tcp(control.address),
-            _server: server,
-            _ports: [api, control],
+            api,
         }
     }
 
     fn forget_persisted_queries(&self) {
-        assert_eq!(Req::post("/forget").send(&self.control).status, 200);
+        assert_eq!(Req::post("/forget").send(&self.api.control).status, 200);
     }
 
-    /// Returns the ID of each row that a request with `key` has created.
-    fn rows(&self, key: &str) -> Vec<String> {
-        let rows = Req::get("/rows").send(&self.control).json();
-        let rows = rows.as_array().unwrap().iter();
-        rows.filter(|row| row["key"] == key)
-            .map(|row| row["id"].to_string())
+    /// Returns the ID of each row that the operation `name` has created.
+    fn rows(&self, name: &str) -> Vec<String> {
+        let rows = self.api.rows().into_iter();
+        rows.filter(|row| row["key"] == key_of(name))
+            .map(|row| row["id"].as_str().unwrap().to_owned())
             .collect()
     }
 
-    /// Calls `operation` with Apollo Client, which must get the result of its only execution.
-    fn expect_one_execution(&self, client: &Client, key: &str, operation: &str, mode: Mode) {
+    /// Makes a transfer with Apollo Client, which must get the result of its only execution.
+    fn expect_one_execution(&self, client: &Client, name: &str, mode: Mode) {
         let result = client.pay(&json!({
             "url": format!("http://{}", self.client_relay.address()),
             "token": "alice",
-            "key": key,
+            "key": key_of(name),
             "amount": 5,
-            "operation": operation,
             "isPersisted": mode != Mode::FullQuery,
         }));
-        assert_eq!(self.rows(key), [result], "{key}");
+        assert_eq!(self.rows(name), [result], "{name}");
     }
 }
 
@@ -122,34 +231,31 @@ fn every_client_gets_the_result_of_one_execution() {
         Loss::UpstreamResult,
     ];
 
-    for operation in ["CreateTransfer", "CreateRefund"] {
-        for mode in modes {
-            for loss in losses {
-                let executing_request = match mode {
-                    Mode::KnownHash => HASH,
-                    Mode::NewHash | Mode::FullQuery => QUERY,
-                };
-                match loss {
-                    Loss::Nothing => {}
-                    Loss::NotFound if mode != Mode::NewHash => continue,
-                    Loss::NotFound => deployment.client_relay.lose_reply_to(HASH),
-                    Loss::Result => deployment.client_relay.lose_reply_to(executing_request),
-                    // The example has a probe only for transfers.
-                    Loss::UpstreamResult if operation != "CreateTransfer" => continue,
-                    Loss::UpstreamResult => deployment.api_relay.lose_reply_to(executing_request),
-                }
-                if mode == Mode::NewHash {
-                    deployment.forget_persisted_queries();
-                }
-
-                let key = format!("{operation}-{mode:?}-{loss:?}");
-                deployment.expect_one_execution(&client, &key, operation, mode);
+    for mode in modes {
+        for loss in losses {
+            let executing_request = match mode {
+                Mode::KnownHash => HASH,
+                Mode::NewHash | Mode::FullQuery => QUERY,
+            };
+            match loss {
+                Loss::Nothing => {}
+                Loss::NotFound if mode != Mode::NewHash => continue,
+                Loss::NotFound => deployment.client_relay.lose_reply_to(HASH),
+                Loss::Result => deployment.client_relay.lose_reply_to(executing_request),
+                // The example has a probe only for a document that it can read.
+                Loss::UpstreamResult if mode != Mode::FullQuery => continue,
+                Loss::UpstreamResult => deployment.api_relay.lose_reply_to(executing_request),
             }
+            if mode == Mode::NewHash {
+                deployment.forget_persisted_queries();
+            }
+
+            deployment.expect_one_execution(&client, &format!("{mode:?}-{loss:?}"), mode);
         }
     }
 
-    assert_eq!(deployment.client_relay.lost_replies(), 8);
-    assert_eq!(deployment.api_relay.lost_replies(), 3);
+    assert_eq!(deployment.client_relay.lost_replies(), 4);
+    assert_eq!(deployment.api_relay.lost_replies(), 1);
     deployment.proxy.expect_no_problem();
 }
 
@@ -161,9 +267,8 @@ fn persisted_mutation_passes_a_drill() {
     let result = Client::node("Apollo Client").pay(&json!({
         "url": drill.url,
         "token": "alice",
-        "key": "drill",
+        "key": key_of("drill"),
         "amount": 5,
-        "operation": "CreateTransfer",
         "isPersisted": true,
     }));
 
@@ -171,15 +276,20 @@ fn persisted_mutation_passes_a_drill() {
     assert_eq!(deployment.rows("drill"), [result]);
 }
 
-/// Returns a call of `operation` with the text `query`, and with its hash.
-fn persisted(operation: &str, query: &str) -> Value {
-    let hash = hex::encode(Sha256::digest(query));
+/// Returns a call of `CreateTransfer` with the text `query`.
+fn plain(query: &str) -> Value {
     json!({
-        "operationName": operation,
+        "operationName": "CreateTransfer",
         "query": query,
         "variables": { "input": { "amount": 5 } },
-        "extensions": { "persistedQuery": { "version": 1, "sha256Hash": hash } },
     })
+}
+
+/// Like `plain`, and adds the hash of `query`.
+fn persisted(query: &str) -> Value {
+    let hash = hex::encode(Sha256::digest(query));
+    let extensions = json!({ "persistedQuery": { "version": 1, "sha256Hash": hash } });
+    with(&plain(query), "extensions", extensions)
 }
 
 /// Returns `call` with another value of a member.
@@ -195,142 +305,170 @@ fn without(call: &Value, member: &str) -> Value {
     changed
 }
 
-fn post(key: &str, call: &Value) -> Req {
+fn post(token: &str, name: &str, call: &Value) -> Req {
     Req::post("/graphql")
-        .auth("alice")
-        .key(key)
+        .auth(token)
+        .key(&key_of(name))
         .body(call.to_string())
 }
 
 #[test]
 fn changed_retry_of_a_persisted_query_never_executes() {
     let deployment = Deployment::start();
-    let proxy = &deployment.proxy;
-    let transfer = persisted("CreateTransfer", TRANSFER);
-    let refund = persisted("CreateRefund", REFUND);
+    let send = |call: &Value| deployment.proxy.send(&post("alice", "k", call));
+    let call = persisted(TRANSFER);
+    let other = persisted(&TRANSFER.replace("{ id", "{ receipt"));
 
-    for (key, call, other) in [
-        ("transfer", &transfer, &refund),
-        ("refund", &refund, &transfer),
+    let first = send(&call);
+    first.assert_executed(200);
+
+    // The hash names the document, so any text beside it gets that document's result.
+    for retry in [
+        without(&call, "query"),
+        with(&call, "query", other["query"].clone()),
     ] {
-        let first = proxy.send(&post(key, call));
-        first.assert_executed(200);
-
-        // The hash names the operation, so any text beside it gets that operation's result.
-        for retry in [
-            without(call, "query"),
-            with(call, "query", other["query"].clone()),
-        ] {
-            let replay = proxy.send(&post(key, &retry));
-            assert_eq!(replay.assert_replayed(200).text(), first.text());
-        }
-
-        // Most of these take another route, which must find the same record.
-        for retry in [
-            with(call, "operationName", other["operationName"].clone()),
-            without(call, "operationName"),
-            with(call, "extensions", other["extensions"].clone()),
-            without(call, "extensions"),
-            with(call, "variables", json!({ "input": { "amount": 6 } })),
-        ] {
-            let refusal = proxy.send(&post(key, &retry));
-            refusal.assert_problem(422, "key-reused", "mismatch");
-        }
-
-        assert_eq!(deployment.rows(key).len(), 1, "{key}");
+        assert_eq!(send(&retry).assert_replayed(200).text(), first.text());
     }
+
+    // Some of these take another route, which must find the same record.
+    for retry in [
+        without(&call, "operationName"),
+        with(&call, "extensions", other["extensions"].clone()),
+        without(&call, "extensions"),
+        with(&call, "variables", json!({ "input": { "amount": 6 } })),
+    ] {
+        send(&retry).assert_problem(422, "key-reused", "mismatch");
+    }
+
+    assert_eq!(deployment.rows("k").len(), 1);
 }
 
 #[test]
 fn query_is_compared_unless_the_server_has_verified_its_hash() {
     let deployment = Deployment::start();
-    let proxy = &deployment.proxy;
+    let send = |name, call: &Value| deployment.proxy.send(&post("alice", name, call));
+    let other_query = TRANSFER.replace("{ id", "{ receipt");
 
-    for (operation, query) in [("CreateTransfer", TRANSFER), ("CreateRefund", REFUND)] {
-        let call = persisted(operation, query);
-        let other_query = query.replace(" userErrors", "");
+    let wrong_hash = with(&persisted(TRANSFER), "query", other_query.as_str());
+    assert_eq!(send("wrong", &wrong_hash).status, 400);
+    assert!(deployment.rows("wrong").is_empty());
 
-        let wrong_hash = with(&call, "query", other_query.as_str());
-        assert_eq!(
-            proxy
-                .send(&post(&format!("wrong-{operation}"), &wrong_hash))
-                .status,
-            400
-        );
-        assert!(deployment.rows(&format!("wrong-{operation}")).is_empty());
-
-        let no_hash = without(&call, "extensions");
-        proxy.send(&post(operation, &no_hash)).assert_executed(200);
-        let retry = with(&no_hash, "query", other_query);
-        proxy
-            .send(&post(operation, &retry))
-            .assert_problem(422, "key-reused", "mismatch");
-        assert_eq!(deployment.rows(operation).len(), 1);
-    }
+    send("plain", &plain(TRANSFER)).assert_executed(200);
+    send("plain", &plain(&other_query)).assert_problem(422, "key-reused", "mismatch");
+    assert_eq!(deployment.rows("plain").len(), 1);
 }
 
 #[test]
 fn failures_are_not_taken_for_transfers() {
     let deployment = Deployment::start();
     let proxy = &deployment.proxy;
-    let transfer = persisted("CreateTransfer", TRANSFER);
+    let transfer = plain(TRANSFER);
 
-    let stranger = post("stranger", &transfer)
-        .without("Authorization")
-        .auth("mallory");
-    proxy.send(&stranger).assert_marked(401, "not-executed");
+    let stranger = post("forged", "stranger", &transfer);
+    proxy.send(&stranger).assert_released(401);
 
-    let refused = with(&transfer, "variables", json!({ "input": { "amount": 0 } }));
-    proxy
-        .send(&post("refused", &refused))
-        .assert_marked(200, "unknown");
+    let declined = with(
+        &transfer,
+        "variables",
+        json!({ "input": { "amount": 5000 } }),
+    );
+    let declined = post("alice", "declined", &declined);
+    proxy.send(&declined).assert_released(200);
 
     // Only one request in ten seconds is checked, so a check of either failure would displace this.
-    proxy.send(&post("made", &transfer)).assert_executed(200);
+    let made = post("alice", "made", &transfer);
+    proxy.send(&made).assert_executed(200);
     let passed_checks =
-        r#"oncegate_probe_checks_total{route="create-transfer-persisted",verdict="executed"}"#;
+        r#"oncegate_probe_checks_total{route="create-transfer",verdict="executed"}"#;
     proxy.wait_until("the check has passed", || {
         Scrape::fetch(proxy).get(passed_checks) > 0.0
     });
 
-    let executions = ["stranger", "refused", "made"].map(|key| deployment.rows(key).len());
+    let executions = ["stranger", "declined", "made"].map(|name| deployment.rows(name).len());
     assert_eq!(executions, [0, 0, 1]);
+    proxy.expect_no_problem();
 }
 
 #[test]
-fn probe_recovers_a_transfer_for_a_renewed_token_and_for_no_other_user() {
+fn probe_recovers_a_transfer_only_for_its_own_token() {
     let deployment = Deployment::start();
-    let call = persisted("CreateTransfer", TRANSFER);
-    let send = |token| {
-        let request = post("shared", &call).without("Authorization").auth(token);
-        deployment.proxy.send(&request)
-    };
+    let send = |token| deployment.proxy.send(&post(token, "k", &plain(TRANSFER)));
 
     deployment.api_relay.lose_reply_to(QUERY);
     send("alice").assert_problem(502, "outcome-unknown", "unknown");
 
-    let other = send("bob").assert_executed(200).json();
-    assert_eq!(other["data"]["createTransfer"]["id"], 1);
+    for token in ["bob", "alice.renewed"] {
+        let refusal = send(token);
+        assert_eq!(
+            (refusal.status, &*refusal.problem_type()),
+            (409, "caller-changed")
+        );
+    }
 
-    let payload = json!({ "__typename": "Payload", "id": 0, "userErrors": [] });
+    let payload = json!({ "__typename": "Payload", "id": "carol-1", "userErrors": [] });
     assert_eq!(
-        send("alice-renewed").assert_replayed(200).json(),
+        send("alice").assert_replayed(200).json(),
         json!({ "data": { "createTransfer": payload } })
     );
-    assert_eq!(deployment.rows("shared"), ["0", "1"]);
+    assert_eq!(deployment.rows("k"), ["carol-1"]);
 }
 
 #[test]
-fn query_with_a_field_error_is_not_an_unknown_outcome() {
+fn token_that_is_refused_before_any_resolver_can_be_renewed_on_every_route() {
     let deployment = Deployment::start();
-    let hashed = persisted("Balance", "query Balance { balance }");
 
-    for (key, call) in [
-        ("plain", without(&hashed, "extensions")),
-        ("hashed", hashed),
+    for (name, call) in [
+        ("plain", plain(TRANSFER)),
+        ("persisted", persisted(TRANSFER)),
+        (
+            "alias",
+            plain(&TRANSFER.replace("{ create", "{ paid: create")),
+        ),
+        ("unnamed", without(&plain(TRANSFER), "operationName")),
+        ("batch", json!([plain(TRANSFER)])),
     ] {
-        let response = deployment.proxy.send(&post(key, &call));
-        let body = response.assert_executed(200).json();
-        assert_eq!(body["errors"][0]["path"], json!(["balance"]));
+        let send = |token| deployment.proxy.send(&post(token, name, &call));
+
+        send("revoked").assert_released(500);
+        send("alice").assert_executed(200);
+        send("alice").assert_replayed(200);
+        assert_eq!(deployment.rows(name).len(), 1, "{name}");
+    }
+}
+
+#[test]
+fn refusal_of_a_later_mutation_does_not_repeat_a_transfer() {
+    const PAY: &str = "createTransfer(input: $input) { id }";
+    const REFUSE: &str = r#"createTransfer(input: { to: "stranger", amount: 5 }) { __typename }"#;
+    const DECLINE: &str = "createTransfer(input: { amount: 5000 }) { userErrors { code } }";
+
+    let deployment = Deployment::start();
+    let document =
+        |fields: &str| format!("mutation CreateTransfer($input: Details!) {{ {fields} }}");
+
+    // An error in a non-null field removes all data, so the second response looks as if nothing
+    // had been paid.
+    let mut calls = Vec::new();
+    for fields in [
+        format!("{PAY} sendReceipt"),
+        format!("first: {PAY} {REFUSE}"),
+        format!("first: {PAY} {DECLINE}"),
+        format!("{DECLINE} second: {PAY}"),
+    ] {
+        let query = document(&fields);
+        calls.extend([plain(&query), persisted(&query)]);
+        calls.push(without(&plain(&query), "operationName"));
+    }
+    calls.push(json!([
+        plain(&document(&format!("{REFUSE} unreached: {PAY}"))),
+        plain(TRANSFER)
+    ]));
+
+    for call in calls {
+        let name = call.to_string();
+        for token in ["alice", "alice", "alice.renewed"] {
+            deployment.proxy.send(&post(token, &name, &call));
+        }
+        assert_eq!(deployment.rows(&name).len(), 1, "{name}");
     }
 }

@@ -28,6 +28,7 @@ mod real_ip;
 mod refusals;
 mod reloads;
 mod reverse_proxies;
+mod scenarios;
 mod server;
 mod shop;
 mod simplejwt;

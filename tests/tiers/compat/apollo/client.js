@@ -9,8 +9,8 @@ function sha256(query) {
   return createHash("sha256").update(query).digest("hex");
 }
 
-/** Returns the ID that the mutation named `operation` created, or the error that the caller sees. */
-module.exports = async function mutate({ url, token, key, amount, operation, isPersisted }) {
+/** Returns the ID that the mutation created, or the error that the caller sees. */
+module.exports = async function mutate({ url, token, key, amount, isPersisted }) {
   const links = [
     new RetryLink({ delay: { initial: 10 } }),
     ...(isPersisted ? [new PersistedQueryLink({ sha256 })] : []),
@@ -18,14 +18,13 @@ module.exports = async function mutate({ url, token, key, amount, operation, isP
   ];
   const client = new ApolloClient({ link: ApolloLink.from(links), cache: new InMemoryCache() });
 
-  const field = operation[0].toLowerCase() + operation.slice(1);
   try {
     const { data } = await client.mutate({
-      mutation: gql(`mutation ${operation}($input: Details!) { ${field}(input: $input) { id userErrors } }`),
+      mutation: gql("mutation CreateTransfer($input: Details!) { createTransfer(input: $input) { id } }"),
       variables: { input: { amount } },
       context: { headers: { "Idempotency-Key": key } },
     });
-    return String(data[field].id);
+    return data.createTransfer.id;
   } catch (error) {
     return `${error.name}: ${error.message}`;
   }

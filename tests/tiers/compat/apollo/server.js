@@ -4,6 +4,7 @@
 // Only the tests use the second port: GET /rows lists the executed mutations, and POST /forget empties the cache of
 // persisted queries.
 
+const fs = require("node:fs");
 const http = require("node:http");
 const { ApolloServer } = require("@apollo/server");
 const { startStandaloneServer } = require("@apollo/server/standalone");
@@ -11,37 +12,47 @@ const { GraphQLError } = require("graphql");
 
 const [apiPort, controlPort] = process.argv.slice(2).map(Number);
 
-const typeDefs = `
-  input Details { amount: Int!, reference: String }
-  type Payload { id: Int, userErrors: [String!]! }
-  enum Status { PAID, DECLINED }
-  type Transfer { id: Int!, reference: String, status: Status! }
-  type User { id: ID! }
-  type Query { balance: Int, me: User, transfers(reference: String!): [Transfer!]! }
-  type Mutation {
-    createTransfer(input: Details!): Payload
-    createRefund(input: Details!): Payload
-  }
-`;
+const typeDefs = fs.readFileSync(`${__dirname}/schema.graphql`, "utf8");
 
-const USERS_BY_TOKEN = new Map([
-  ["Bearer alice", "alice"],
-  ["Bearer alice-renewed", "alice"],
-  ["Bearer bob", "bob"],
-]);
-
-/** One row for each executed mutation. A row's ID is its index. */
+/** One row for each transfer. The second transfer to carol has the ID `carol-2`. */
 const rows = [];
 const persistedQueries = new Map();
 
-function insert(_parent, { input }, { user, key }) {
-  if (input.amount <= 0) {
-    return { id: null, userErrors: ["the amount must be positive"] };
+function unauthenticated(extensions) {
+  return new GraphQLError("log in", { extensions: { code: "UNAUTHENTICATED", ...extensions } });
+}
+
+function userOf({ user }) {
+  if (!user) {
+    throw unauthenticated();
+  }
+  return user;
+}
+
+function createTransfer(_parent, { input }, context) {
+  const user = userOf(context);
+  if (input.to === "stranger") {
+    throw unauthenticated();
+  }
+  if (input.amount > 1000) {
+    return { userErrors: [{ code: "INSUFFICIENT_FUNDS" }] };
   }
 
-  const id = rows.length;
-  rows.push({ id, user, key, reference: input.reference, status: "PAID" });
-  return { id, userErrors: [] };
+  const number = rows.filter((row) => row.to === input.to).length + 1;
+  rows.push({ ...input, id: `${input.to}-${number}`, user, key: context.key, status: "PAID" });
+  return { id: rows.at(-1).id, userErrors: [] };
+}
+
+/** The token expires between the first transfer to `late` and its receipt. */
+function receipt({ id }) {
+  if (id === "late-1") {
+    throw unauthenticated();
+  }
+  return "sent";
+}
+
+function sendReceipt() {
+  throw unauthenticated();
 }
 
 function balance() {
@@ -53,16 +64,25 @@ function balance() {
  * @param {{ reference: string }} filter
  * @param {{ user: string }} context
  */
-function transfers(_parent, { reference }, { user }) {
+function transfers(_parent, { reference }, context) {
+  const user = userOf(context);
   return rows.filter((row) => row.user === user && row.reference === reference);
 }
 
-/** Runs before GraphQL does. The key is read only so that the tests can count its executions. */
+/**
+ * Runs before GraphQL does, and leaves a missing or expired token to the resolvers. The key is read only so that the
+ * tests can count its executions.
+ */
 async function authenticate({ req }) {
-  const user = USERS_BY_TOKEN.get(req.headers.authorization);
-  if (!user) {
-    throw new GraphQLError("unknown user", { extensions: { code: "UNAUTHENTICATED", http: { status: 401 } } });
+  const token = req.headers.authorization?.replace("Bearer ", "");
+  if (token === "revoked") {
+    throw unauthenticated();
   }
+  if (token === "forged") {
+    throw unauthenticated({ http: { status: 401 } });
+  }
+
+  const user = token === "expired" ? undefined : token?.split(".")[0];
   return { user, key: req.headers["idempotency-key"]?.replaceAll('"', "") };
 }
 
@@ -81,9 +101,11 @@ async function main() {
   const server = new ApolloServer({
     typeDefs,
     resolvers: {
-      Query: { balance, transfers, me: (_parent, _arguments, { user }) => ({ id: user }) },
-      Mutation: { createTransfer: insert, createRefund: insert },
+      Query: { balance, transfers, me: (_parent, _arguments, context) => ({ id: userOf(context) }) },
+      Mutation: { createTransfer, sendReceipt, subscribe: (_parent, { email }) => email.includes("@") },
+      Payload: { receipt },
     },
+    allowBatchedHttpRequests: true,
     persistedQueries: {
       cache: {
         get: async (hash) => persistedQueries.get(hash),

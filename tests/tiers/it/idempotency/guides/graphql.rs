@@ -1,4 +1,5 @@
-//! Runs the example file for GraphQL, changing only the addresses.
+//! Runs the example file for GraphQL, changing only the addresses, with responses that the
+//! servers of the `compat` tier do not send.
 
 use std::sync::Mutex;
 
@@ -6,17 +7,23 @@ use serde_json::{Value, json};
 
 use crate::support::{
     client::Req,
-    port::ReservedPort,
+    metrics::Scrape,
     proxy::Proxy,
     repo::read_repo_file,
+    report,
     upstream::{Script, Upstream},
 };
 
 const EXAMPLE: &str = "docs/examples/graphql.toml";
 
+const KEY: &str = "8e03978e-40d5-43dd-bc93-6894a57f9324";
+
+const TRANSFER: &str = "mutation CreateTransfer($input: Details!) { \
+                        createTransfer(input: $input) { id userErrors { code } } }";
+
 /// Starts an API that answers a mutation with 200 and its `X-Reply`. It also answers the example's
-/// two queries, and finds a transfer for each stamp that a mutation has carried. Its status is
-/// that mutation's `X-Status`, or else `PAID`.
+/// probe, and finds a transfer for each stamp that a mutation has carried. Its status is that
+/// mutation's `X-Status`, or else `PAID`.
 fn start_api() -> Upstream {
     let transfers = Mutex::new(Vec::new());
 
@@ -30,12 +37,11 @@ fn start_api() -> Upstream {
             let status = exchange.request.header("X-Status").unwrap_or("PAID");
             transfers.push(json!({ "id": 1, "reference": reference, "status": status }));
             reply.to_owned()
-        } else if let Some(reference) = call.pointer("/variables/reference") {
+        } else {
+            let reference = &call["variables"]["reference"];
             let latest = transfers.iter().rfind(|one| one["reference"] == *reference);
             let found = Vec::from_iter(latest);
             json!({ "data": { "transfers": found } }).to_string()
-        } else {
-            json!({ "data": { "me": { "id": "a" } } }).to_string()
         };
 
         let headers = [("Content-Type", "application/json")];
@@ -43,61 +49,98 @@ fn start_api() -> Upstream {
     }))
 }
 
-fn post(path: &str, key: &str, body: &Value, reply: &Value) -> Req {
-    Req::post(path)
+fn start(file: &str) -> (Upstream, Proxy) {
+    let api = start_api();
+    let proxy = Proxy::with_printed_file(&api.url(), file);
+    (api, proxy)
+}
+
+fn call(name: &str, query: &str) -> Value {
+    json!({ "operationName": name, "query": query, "variables": { "input": {} } })
+}
+
+fn post(key: &str, body: &Value, reply: &Value) -> Req {
+    Req::post("/graphql")
         .auth("a")
         .key(key)
         .header("X-Reply", &reply.to_string())
         .body(body.to_string())
 }
 
+fn transfer(reply: &Value) -> Req {
+    post(KEY, &call("CreateTransfer", TRANSFER), reply)
+}
+
+fn error(code: &str) -> Value {
+    json!({ "errors": [{ "extensions": { "code": code } }] })
+}
+
+fn decline(code: &str) -> Value {
+    json!({ "data": { "createTransfer": { "id": null, "userErrors": [{ "code": code }] } } })
+}
+
 #[test]
 fn only_the_named_mutation_is_stamped_and_recovered() {
-    let api = start_api();
-    let proxy = Proxy::with_printed_file(&api.url(), &read_repo_file(EXAMPLE));
-    let error = |code| json!({ "errors": [{ "extensions": { "code": code } }] });
-    let body = |name: Option<&str>| {
-        json!({
-            "operationName": name, "query": "…", "variables": { "input": {} }
-        })
-    };
-    let named = body(Some("CreateTransfer"));
-    proxy
-        .send(&post(
-            "/graphql",
-            "k",
-            &named,
-            &error("GRAPHQL_VALIDATION_FAILED"),
-        ))
-        .assert_released(200);
-    let failing = post("/graphql", "k", &named, &error("INTERNAL"));
+    let (api, proxy) = start(&read_repo_file(EXAMPLE));
+
+    let invalid = transfer(&error("GRAPHQL_VALIDATION_FAILED"));
+    proxy.send(&invalid).assert_released(200);
+
+    let failing = transfer(&error("INTERNAL"));
     proxy.send(&failing).assert_marked(200, "unknown");
-    assert_eq!(
-        proxy.send(&failing).assert_replayed(200).json()["data"]["createTransfer"]["id"],
-        1
-    );
-    assert_eq!(api.executions("k"), 2);
+    let replay = proxy.send(&failing).assert_replayed(200).json();
+    assert_eq!(replay["data"]["createTransfer"]["id"], 1);
+    assert_eq!(api.executions(KEY), 2);
 
-    for (key, body) in [
-        ("other", body(Some("UpdateProduct"))),
-        ("unnamed", body(None)),
+    let body = call("UpdateProduct", "…");
+    for _ in 0..2 {
+        let other = post("other", &body, &error("INTERNAL"));
+        proxy.send(&other).assert_unmarked(200);
+    }
+    assert_eq!(api.executions("other"), 2);
+}
+
+#[test]
+fn key_must_be_a_uuid() {
+    let (api, proxy) = start(&read_repo_file(EXAMPLE));
+
+    let request = post("order-1", &call("CreateTransfer", TRANSFER), &json!({}));
+    let refusal = proxy.send(&request);
+
+    refusal.assert_problem(400, "key-invalid", "not-executed");
+    assert_eq!(api.executions_total(), 0);
+}
+
+/// A gateway can report another service's refusal without a path, and in any order.
+#[test]
+fn refusal_beside_any_sign_of_a_payment_does_not_release_the_key() {
+    let refusal = json!({ "extensions": { "code": "UNAUTHENTICATED" } });
+    let nested = json!({
+        "path": ["createTransfer", "receipt"],
+        "extensions": { "code": "UNAUTHENTICATED" },
+    });
+    let paid = json!({ "createTransfer": { "id": 1 } });
+
+    let single = call("CreateTransfer", TRANSFER);
+    let other = call("CreateTransfer", "…");
+
+    for reply in [
+        json!({ "data": null, "errors": [nested] }),
+        json!({ "data": null, "errors": [refusal, nested] }),
+        json!({ "data": paid, "errors": [refusal] }),
     ] {
-        let failing = post("/graphql", key, &body, &error("UNAUTHENTICATED"));
-        proxy.send(&failing).assert_executed(200);
-        assert_eq!(api.last_request().body.bytes, body.to_string().into_bytes());
-
-        proxy.send(&failing).assert_replayed(200);
-        assert_eq!(api.executions(key), 1);
+        for body in [&single, &other] {
+            let (_api, proxy) = start(&read_repo_file(EXAMPLE));
+            let response = proxy.send(&post(KEY, body, &reply));
+            response.assert_marked(200, "unknown");
+        }
     }
 }
 
 #[test]
-fn declined_transfer_is_not_replayed_as_a_success() {
-    let api = start_api();
-    let proxy = Proxy::with_printed_file(&api.url(), &read_repo_file(EXAMPLE));
-    let call = json!({ "operationName": "CreateTransfer", "variables": { "input": {} } });
-    let reply = json!({ "data": { "createTransfer": { "userErrors": ["declined"] } } });
-    let declined = post("/graphql", "k", &call, &reply).header("X-Status", "DECLINED");
+fn saved_decline_is_not_replayed_as_a_success() {
+    let (api, proxy) = start(&read_repo_file(EXAMPLE));
+    let declined = transfer(&decline("CARD_DECLINED")).header("X-Status", "DECLINED");
 
     proxy.send(&declined).assert_marked(200, "unknown");
     proxy
@@ -105,35 +148,35 @@ fn declined_transfer_is_not_replayed_as_a_success() {
         .assert_problem(409, "outcome-unknown", "unknown");
 
     proxy.wait_log_text("another state");
-    assert_eq!(api.executions("k"), 1);
+    assert_eq!(api.executions(KEY), 1);
 }
 
-/// Follows the upgrade step for a copy of the example that still has a lookup service.
 #[test]
-fn probe_can_replace_a_lookup_service_but_the_scope_cannot_change() {
-    let example = read_repo_file(EXAMPLE);
-    let routes = &example[example.find("[[route]]").unwrap()..];
+fn saved_decline_is_reported_if_its_code_is_listed() {
+    let (_api, proxy) = start(&read_repo_file(EXAMPLE));
+    let declined = transfer(&decline("INSUFFICIENT_FUNDS")).header("X-Status", "DECLINED");
 
-    let stopped_service = ReservedPort::new();
-    let old_probe = format!(
-        "unknown = 'probe'\nprobe.upstream = 'http://{}'\nprobe.path = '/transfers/{{stamp}}'",
-        stopped_service.address
-    );
-    let old_file = routes.replace("unknown = \"probe\"", &old_probe);
+    proxy.send(&declined).assert_released(200);
 
-    let probe = example.lines().filter(|line| line.starts_with("probe."));
-    let new_file = format!("[defaults]\n{}\n{routes}", Vec::from_iter(probe).join("\n"));
+    proxy.wait_until("the report has the error", || {
+        report::failing_kinds(&report::fetch(&proxy)) == ["released-but-executed"]
+    });
+}
 
-    let api = start_api();
-    let proxy = Proxy::with_printed_file(&api.url(), &old_file);
-    let call = json!({ "operationName": "CreateTransfer", "variables": { "input": {} } });
-    let failing = post("/graphql", "k", &call, &json!({ "errors": [{}] }));
-    proxy.send(&failing).assert_marked(200, "unknown");
+#[test]
+fn saved_decline_is_replayed_after_the_change_that_the_file_describes() {
+    let file = read_repo_file(EXAMPLE).replace(r#" "json:/data/createTransfer/userErrors","#, "");
+    let (api, proxy) = start(&file);
+    let reply = decline("CARD_DECLINED");
+    let declined = transfer(&reply).header("X-Status", "DECLINED");
 
-    let refusal = proxy.reload_command(&example, &[]);
-    assert!(refusal.stderr.contains("changes record IDs"), "{refusal:?}");
-    assert_eq!(proxy.reload_command(&new_file, &[]).code, 0);
+    proxy.send(&declined).assert_executed(200);
+    assert_eq!(proxy.send(&declined).assert_replayed(200).json(), reply);
 
-    proxy.send(&failing).assert_replayed(200);
-    assert_eq!(api.executions("k"), 1);
+    let checks = r#"oncegate_probe_checks_total{route="create-transfer",verdict="executed"}"#;
+    proxy.wait_until("the check has passed", || {
+        Scrape::fetch(&proxy).get(checks) > 0.0
+    });
+    proxy.expect_no_problem();
+    assert_eq!(api.executions(KEY), 1);
 }
