@@ -4,17 +4,18 @@
 use std::process::Command;
 
 use serde_json::{Value, json};
-use sha2::{Digest as _, Sha256};
 
 use crate::{
     clients::Client,
+    scenarios::{self, key_of},
     server::Server,
     support::{
         client::Req,
+        comparison::{Difference, assert_same_except},
         fault_relay::FaultRelay,
         http1::Address,
         port::ReservedPort,
-        proxy::{Proxy, ProxyBuilder},
+        proxy::Proxy,
         repo::read_repo_file,
     },
     tools,
@@ -22,23 +23,11 @@ use crate::{
 
 const EXAMPLE: &str = "docs/examples/mcp.toml";
 
-fn printed_routes() -> String {
-    let file = read_repo_file(EXAMPLE);
-    file.split_once("[[route]]").unwrap().1.to_owned()
-}
-
 /// Returns the lookup service's result, which the example shows in a comment.
 fn printed_result() -> String {
     let file = read_repo_file(EXAMPLE);
     let comment = file.lines().find(|line| line.starts_with("# {"));
     comment.unwrap().trim_start_matches("# ").to_owned()
-}
-
-/// Returns a version 4 UUID, which is the same in every attempt of the operation `name`.
-fn key_of(name: &str) -> String {
-    let bytes = Sha256::digest(name)[..16].try_into().unwrap();
-    let uuid = uuid::Builder::from_random_bytes(bytes).into_uuid();
-    uuid.to_string()
 }
 
 #[derive(Clone, Copy)]
@@ -61,35 +50,121 @@ impl Sdk {
     }
 }
 
+/// An MCP server and its lookup service.
+struct Api {
+    _server: Server,
+    port: ReservedPort,
+    lookup_port: ReservedPort,
+}
+
+impl Api {
+    /// `response_format` is `json`, `sessions` or `events`.
+    fn start(sdk: Sdk, response_format: &str) -> Self {
+        let (port, lookup_port) = (ReservedPort::new(), ReservedPort::new());
+        let mut command = sdk.command("server");
+        command.arg(port.address.port().to_string());
+        command.arg(lookup_port.address.port().to_string());
+        command.arg(printed_result()).arg(response_format);
+
+        Self {
+            _server: Server::start(&mut command, port.address),
+            port,
+            lookup_port,
+        }
+    }
+
+    fn example_file(&self) -> String {
+        read_repo_file(EXAMPLE).replace("127.0.0.1:9500", &self.lookup_port.address.to_string())
+    }
+
+    /// Returns the recipient of each execution, in order.
+    fn ledger(&self) -> Vec<String> {
+        let lookup = Address::Tcp(self.lookup_port.address);
+        serde_json::from_value(Req::get("/ledger").send(&lookup).json()).unwrap()
+    }
+}
+
+/// Runs `application.js` against a new server, once directly and once through oncegate.
+fn compare(server: Sdk) {
+    let run = |is_proxied: bool| {
+        let api = Api::start(server, "json");
+        let file = is_proxied.then(|| api.example_file());
+        let script = tools::node("mcp/application.js");
+        let seen = scenarios::run(script, api.port.address, file.as_deref());
+        (seen, api.ledger().join(" "))
+    };
+    let (direct, direct_ledger) = run(false);
+    let (proxied, ledger) = run(true);
+
+    let intended = [
+        Difference {
+            scenario: "failure after the payment",
+            proxied: json!(["tool error", "paid fails-after-commit"]),
+            reason: "the probe finds the first transfer",
+        },
+        Difference {
+            scenario: "expiry after the payment",
+            proxied: json!(["paid late", "error: caller-changed"]),
+            reason: "the renewed retry would pay again, and may come from another user",
+        },
+        Difference {
+            scenario: "lost response",
+            proxied: json!(["error: outcome-unknown", "paid lost"]),
+            reason: "the network error has a status",
+        },
+        Difference {
+            scenario: "API outage",
+            proxied: json!(["error: upstream-unreachable", "paid api"]),
+            reason: "the network error has a status",
+        },
+        Difference {
+            scenario: "store outage",
+            proxied: json!(["1", "error: store-unavailable", "paid store"]),
+            reason: "a transfer that cannot be recorded is refused",
+        },
+    ];
+    assert_same_except(&direct, &proxied, &intended);
+
+    assert_eq!(
+        ledger,
+        "success ask-decline ask-capability busy fails-after-commit expired late read lost api store"
+    );
+    assert_eq!(
+        direct_ledger,
+        "success ask-decline ask-capability busy fails-after-commit fails-after-commit expired \
+         late late read lost lost api store store"
+    );
+}
+
+#[test]
+fn agent_sees_the_same_with_the_typescript_server() {
+    compare(Sdk::TypeScript);
+}
+
+#[test]
+fn agent_sees_the_same_with_the_python_server() {
+    compare(Sdk::Python);
+}
+
 /// An MCP client, oncegate and an MCP server, with a relay that can lose responses on each hop.
 struct Deployment {
     client: Client,
     before_proxy: FaultRelay,
-    _proxy: Proxy,
+    proxy: Proxy,
     before_server: FaultRelay,
-    _server: Server,
-    lookup_port: ReservedPort,
+    api: Api,
 }
 
 impl Deployment {
-    /// `response_format` is `json` or `events`.
     fn start(sdk: Sdk, response_format: &str) -> Self {
-        Self::with_routes(sdk, &printed_routes(), response_format)
+        let api = Api::start(sdk, response_format);
+        Self::with_file(sdk, &api.example_file(), api)
     }
 
-    fn with_routes(sdk: Sdk, routes: &str, response_format: &str) -> Self {
-        let server_port = ReservedPort::new();
-        let lookup_port = ReservedPort::new();
-        let mut command = sdk.command("server");
-        command.arg(server_port.address.port().to_string());
-        command.arg(lookup_port.address.port().to_string());
-        command.arg(printed_result());
-        let server = Server::start(command.arg(response_format), server_port.address);
-        let before_server = FaultRelay::start(Address::Tcp(server_port.address));
-
-        let routes = routes.replace("127.0.0.1:9500", &lookup_port.address.to_string());
+    fn with_file(sdk: Sdk, file: &str, api: Api) -> Self {
+        let before_server = FaultRelay::start(Address::Tcp(api.port.address));
         let upstream_url = format!("http://{}", before_server.address());
-        let proxy = ProxyBuilder::new(&upstream_url).route(&routes).start();
+        let proxy = Proxy::with_printed_file(&upstream_url, file);
         let before_proxy = FaultRelay::start(proxy.address().clone());
 
         let url = format!("http://{}/mcp", before_proxy.address());
@@ -98,10 +173,9 @@ impl Deployment {
         Self {
             client,
             before_proxy,
-            _proxy: proxy,
+            proxy,
             before_server,
-            _server: server,
-            lookup_port,
+            api,
         }
     }
 
@@ -126,8 +200,7 @@ impl Deployment {
 
     /// Returns the recipient of each execution, in order.
     fn ledger(&self) -> Value {
-        let lookup = Address::Tcp(self.lookup_port.address);
-        Req::get("/ledger").send(&lookup).json()
+        json!(self.api.ledger())
     }
 }
 
@@ -138,7 +211,11 @@ fn retry_gets_the_result_after_a_lost_response_or_an_error_that_follows_the_comm
         let hops = [&deployment.before_proxy, &deployment.before_server];
         let mut recipients: Vec<String> = (0..20).map(|number| format!("payee-{number}")).collect();
 
-        for (to, relay) in recipients.iter().zip(hops.iter().cycle()) {
+        // The client's first call gets -32020, because it lacks the header for its argument.
+        let call = json!({ "to": "payee-0", "key": key_of("payee-0"), "listed": false });
+        assert_eq!(deployment.client.pay(&call), "paid payee-0");
+
+        for (to, relay) in recipients[1..].iter().zip(hops.iter().cycle()) {
             deployment.lose_response(relay, to);
             assert_eq!(deployment.pay(to), format!("paid {to}"));
         }
@@ -162,14 +239,14 @@ fn tool_that_asks_for_confirmation_runs_once() {
             .pay(&json!({ "to": to, "key": key_of(to), "answer": answer }))
     };
 
-    assert_eq!(pay("hesitant", "decline"), "declined");
-    assert_eq!(pay("hesitant", "accept"), "paid hesitant");
-    assert_eq!(pay("hesitant", "decline"), "paid hesitant");
+    assert_eq!(pay("ask-hesitant", "decline"), "declined");
+    assert_eq!(pay("ask-hesitant", "accept"), "paid ask-hesitant");
+    assert_eq!(pay("ask-hesitant", "decline"), "paid ask-hesitant");
 
     for (to, relay, request) in [
-        ("asked-twice", &deployment.before_proxy, "asked-twice"),
-        ("replayed", &deployment.before_proxy, "inputResponses"),
-        ("probed", &deployment.before_server, "inputResponses"),
+        ("ask-twice", &deployment.before_proxy, "ask-twice"),
+        ("ask-replayed", &deployment.before_proxy, "inputResponses"),
+        ("ask-probed", &deployment.before_server, "inputResponses"),
     ] {
         relay.lose_reply_to(request.as_bytes());
         let first = pay(to, "accept");
@@ -180,13 +257,13 @@ fn tool_that_asks_for_confirmation_runs_once() {
 
     assert_eq!(
         deployment.ledger(),
-        json!(["hesitant", "asked-twice", "replayed", "probed"])
+        json!(["ask-hesitant", "ask-twice", "ask-replayed", "ask-probed"])
     );
 }
 
 #[test]
 fn retry_in_a_new_session_gets_its_result_and_keeps_that_session() {
-    let deployment = Deployment::start(Sdk::TypeScript, "json");
+    let deployment = Deployment::start(Sdk::TypeScript, "sessions");
     assert_eq!(deployment.pay("payee-1"), "paid payee-1");
 
     deployment.lose_response(&deployment.before_proxy, "payee-2");
@@ -202,7 +279,7 @@ fn retry_in_a_new_session_gets_its_result_and_keeps_that_session() {
 
 #[test]
 fn two_sessions_cannot_share_a_result_by_choosing_the_same_key() {
-    let deployment = Deployment::start(Sdk::TypeScript, "json");
+    let deployment = Deployment::start(Sdk::TypeScript, "sessions");
     let pay_in_new_session = |key: &str| {
         let call = json!({ "to": "carol", "key": key, "newSession": true });
         deployment.client.pay(&call)
@@ -222,24 +299,51 @@ fn two_sessions_cannot_share_a_result_by_choosing_the_same_key() {
 }
 
 #[test]
-fn tool_that_asks_for_confirmation_needs_a_random_key_too() {
-    let deployment = Deployment::start(Sdk::Python, "json");
+fn call_with_an_unsupported_version_can_be_corrected() {
+    for sdk in [Sdk::TypeScript, Sdk::Python] {
+        let deployment = Deployment::start(sdk, "json");
+        let send = |version: &str| {
+            let meta = json!({
+                "idempotencyKey": key_of("k"),
+                "io.modelcontextprotocol/protocolVersion": version,
+                "io.modelcontextprotocol/clientInfo": { "name": "agent", "version": "1.0.0" },
+                "io.modelcontextprotocol/clientCapabilities": {},
+            });
+            let params =
+                json!({ "name": "create_transfer", "arguments": { "to": "bob" }, "_meta": meta });
+            let call =
+                json!({ "jsonrpc": "2.0", "id": 1, "method": "tools/call", "params": params });
 
-    let call = json!({ "to": "carol", "key": "transfer-1", "answer": "accept" });
-    let refusal = deployment.client.pay(&call);
+            let request = Req::post("/mcp")
+                .auth("alice")
+                .without("Host")
+                .header("Host", &deployment.api.port.address.to_string())
+                .header("Accept", "application/json, text/event-stream")
+                .header("MCP-Protocol-Version", version)
+                .header("Mcp-Method", "tools/call")
+                .header("Mcp-Name", "create_transfer")
+                .header("Mcp-Param-To", "bob");
+            deployment.proxy.send(&request.body(call.to_string()))
+        };
 
-    assert!(refusal.starts_with("error: "), "{refusal}");
-    assert_eq!(deployment.ledger(), json!([]));
+        let refusal = send("2099-01-01").assert_released(400).json();
+        assert_eq!(refusal["error"]["code"], -32022);
+
+        send("2026-07-28").assert_executed(200);
+        send("2026-07-28").assert_replayed(200);
+        assert_eq!(deployment.ledger(), json!(["bob"]));
+    }
 }
 
 #[test]
 fn retry_in_a_new_session_is_refused_without_the_lines_about_sessions() {
-    let printed = printed_routes();
+    let api = Api::start(Sdk::TypeScript, "sessions");
+    let printed = api.example_file();
     let kept: Vec<&str> = printed
         .lines()
         .filter(|line| !line.contains("Mcp-Session-Id"))
         .collect();
-    let deployment = Deployment::with_routes(Sdk::TypeScript, &kept.join("\n"), "json");
+    let deployment = Deployment::with_file(Sdk::TypeScript, &kept.join("\n"), api);
 
     deployment.lose_response(&deployment.before_proxy, "payee-1");
     let retry = deployment.pay_in_new_session("payee-1");

@@ -11,7 +11,7 @@ async function connect() {
   const requestInit = { headers: { Authorization: "Bearer alice" } };
   const transport = new StreamableHTTPClientTransport(new URL(process.argv[2]), { requestInit });
 
-  const client = new Client({ name: "agent", version: "1.0.0" });
+  const client = new Client({ name: "agent", version: "1.0.0" }, { versionNegotiation: { mode: "auto" } });
   await client.connect(transport);
   return client;
 }

@@ -1,6 +1,7 @@
 """An MCP client with tracing on. It is used like client.js, but has no sessions.
 
-With `answer`, it calls the tool that asks for confirmation, and gives that answer: `accept` or `decline`.
+`answer` is the user's answer if the tool asks for confirmation: `accept` or `decline`. Unless the tool is
+`listed`, the first request lacks a header, and gets -32020.
 """
 
 import asyncio
@@ -15,15 +16,16 @@ from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
 
 
-async def pay(http, to, key, answer=None):
+async def pay(http, to, key, answer=None, listed=True):
     async def confirm(_context, _question):
         return ElicitResult(action=answer, content={})
 
-    tool = "confirmed_transfer" if answer else "create_transfer"
     transport = streamable_http_client(sys.argv[1], http_client=http, keep_open_on_network_error=True)
     async with Client(transport, elicitation_callback=confirm) as client:
+        if listed:
+            await client.list_tools()
         try:
-            result = await client.call_tool(tool, {"to": to}, meta={"idempotencyKey": key})
+            result = await client.call_tool("create_transfer", {"to": to}, meta={"idempotencyKey": key})
         except (MCPError, httpx2.TransportError) as error:
             return f"error: {error}"
 

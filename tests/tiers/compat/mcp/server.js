@@ -1,41 +1,80 @@
-// An MCP server with sessions and one tool, and its lookup service.
-// Usage: node server.js PORT LOOKUP_PORT LOOKUP_RESPONSE json|events
+// An MCP server and its lookup service.
+// Usage: node server.js PORT LOOKUP_PORT LOOKUP_RESPONSE json|sessions|events
+//
+// `json` is the current protocol. The other two have the sessions of the older one, and answer in JSON or in events.
+// A transfer to `ask-…` needs the user's confirmation, and one to `busy` is postponed once.
 //
 // LOOKUP_RESPONSE is for a transfer to bob. The lookup service also lists the recipients of all transfers at /ledger.
 
 const http = require("node:http");
-const { NodeStreamableHTTPServerTransport } = require("@modelcontextprotocol/node");
-const { McpServer } = require("@modelcontextprotocol/server");
+const { NodeStreamableHTTPServerTransport, toNodeHandler } = require("@modelcontextprotocol/node");
+const { McpServer, createMcpHandler, inputRequired } = require("@modelcontextprotocol/server");
 const { z } = require("zod");
 
 const [port, lookupPort, lookupResponse, responseFormat] = process.argv.slice(2);
 const transfers = [];
 const sessions = new Map();
 
-function createTransfer(transfer) {
-  transfers.push(transfer);
-  if (transfer.to === "fails-after-commit") {
-    throw new Error("the receipt could not be sent");
-  }
-  return { content: [{ type: "text", text: `paid ${transfer.to}` }] };
+function text(text) {
+  return { content: [{ type: "text", text }] };
 }
 
-async function openSession() {
-  const server = new McpServer({ name: "bank", version: "1.0.0" });
-  const inputSchema = z.object({ to: z.string(), reference: z.string().optional() });
-  server.registerTool("create_transfer", { inputSchema }, createTransfer);
+function createTransfer({ to }, { mcpReq }) {
+  if (to === "busy" && !mcpReq.requestState()) {
+    return inputRequired({ requestState: "postponed" });
+  }
 
+  if (to.startsWith("ask-")) {
+    const answer = mcpReq.inputResponses?.confirm;
+    if (!answer) {
+      const confirm = inputRequired.elicit({ message: `Pay ${to}?`, requestedSchema: z.object({}) });
+      return inputRequired({ inputRequests: { confirm } });
+    }
+    if (answer.action !== "accept") {
+      return text("declined");
+    }
+  }
+
+  transfers.push({ to, reference: mcpReq._meta.reference });
+  if (to === "fails-after-commit") {
+    throw new Error("the receipt could not be sent");
+  }
+  return text(`paid ${to}`);
+}
+
+function countTransfers({ to }) {
+  return text(String(transfers.filter((transfer) => transfer.to === to).length));
+}
+
+function createServer() {
+  const server = new McpServer({ name: "bank", version: "1.0.0" });
+  const inputSchema = z.object({ to: z.string().meta({ "x-mcp-header": "To" }) });
+  server.registerTool("create_transfer", { inputSchema }, createTransfer);
+  server.registerTool("count_transfers", { inputSchema }, countTransfers);
+  return server;
+}
+
+const serveCurrent = toNodeHandler(createMcpHandler(createServer, { responseMode: "json", logger: {} }));
+
+async function openSession() {
   const transport = new NodeStreamableHTTPServerTransport({
-    enableJsonResponse: responseFormat === "json",
+    enableJsonResponse: responseFormat === "sessions",
     sessionIdGenerator: () => crypto.randomUUID(),
     onsessioninitialized: (id) => sessions.set(id, transport),
     onsessionclosed: (id) => sessions.delete(id),
   });
-  await server.connect(transport);
+  await createServer().connect(transport);
   return transport;
 }
 
 async function serveMcp(request, response) {
+  if (!request.headers.authorization?.startsWith("Bearer alice")) {
+    return response.writeHead(401, { "WWW-Authenticate": "Bearer" }).end();
+  }
+  if (responseFormat === "json") {
+    return serveCurrent(request, response);
+  }
+
   const sessionId = request.headers["mcp-session-id"];
   const transport = sessionId ? sessions.get(sessionId) : await openSession();
   if (!transport) {

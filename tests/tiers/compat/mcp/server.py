@@ -1,4 +1,4 @@
-"""An MCP server and its lookup service. It takes the arguments of server.js, and adds a tool that asks the user."""
+"""An MCP server and its lookup service, like server.js with `json`."""
 
 import json
 import sys
@@ -7,37 +7,53 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Annotated
 
 import uvicorn
-from mcp.server.mcpserver import Context, Elicit, ElicitationResult, MCPServer, Resolve
-from pydantic import BaseModel
+from mcp.server.mcpserver import Context, MCPServer
+from mcp.types import ElicitRequest, ElicitRequestFormParams, InputRequiredResult
+from pydantic import Field
+from starlette.responses import Response
 
 port, lookup_port, lookup_response, response_format = sys.argv[1:]
 server = MCPServer("bank", log_level="CRITICAL")
 transfers = []
 
+Recipient = Annotated[str, Field(json_schema_extra={"x-mcp-header": "To"})]
+QUESTION = ElicitRequest(
+    params=ElicitRequestFormParams(message="Pay?", requested_schema={"type": "object", "properties": {}})
+)
+
 
 @server.tool(structured_output=False)
-def create_transfer(to: str, reference: str, context: Context):
-    assert "traceparent" in context.request_context.meta, "the client must have tracing on"
+def create_transfer(to: Recipient, context: Context):
+    if to.startswith("payee-"):
+        assert "traceparent" in context.request_context.meta, "client.py must have tracing on"
 
-    transfers.append({"to": to, "reference": reference})
+    if to == "busy" and not context.request_state:
+        return InputRequiredResult(request_state="postponed")
+
+    if to.startswith("ask-"):
+        if not context.input_responses:
+            return InputRequiredResult(input_requests={"confirm": QUESTION}, request_state="asked")
+        if context.input_responses["confirm"].action != "accept":
+            return "declined"
+
+    transfers.append({"to": to, "reference": context.request_context.meta.get("reference")})
     if to == "fails-after-commit":
         raise RuntimeError("the receipt could not be sent")
     return f"paid {to}"
 
 
-class Confirmation(BaseModel):
-    pass
-
-
-def ask(to: str) -> Elicit[Confirmation]:
-    return Elicit(f"Pay {to}?", Confirmation)
-
-
 @server.tool(structured_output=False)
-def confirmed_transfer(to: str, answer: Annotated[ElicitationResult[Confirmation], Resolve(ask)], context: Context):
-    if answer.action != "accept":
-        return "declined"
-    return create_transfer(to, context.request_context.meta["reference"], context)
+def count_transfers(to: Recipient):
+    return str(sum(transfer["to"] == to for transfer in transfers))
+
+
+mcp = server.streamable_http_app(json_response=response_format == "json")
+
+
+async def authenticate(scope, receive, send):
+    is_known = scope["type"] != "http" or dict(scope["headers"]).get(b"authorization", b"").startswith(b"Bearer alice")
+    application = mcp if is_known else Response(status_code=401, headers={"WWW-Authenticate": "Bearer"})
+    await application(scope, receive, send)
 
 
 class Lookup(BaseHTTPRequestHandler):
@@ -64,4 +80,4 @@ class Lookup(BaseHTTPRequestHandler):
 # The test waits only for the MCP server, so the lookup service must listen first.
 lookup = ThreadingHTTPServer(("127.0.0.1", int(lookup_port)), Lookup)
 threading.Thread(target=lookup.serve_forever, daemon=True).start()
-uvicorn.run(server.streamable_http_app(json_response=response_format == "json"), port=int(port), log_level="error")
+uvicorn.run(authenticate, port=int(port), log_level="error")
