@@ -53,8 +53,7 @@ impl Deployment {
 
         let file = read_repo_file("docs/examples/json-rpc.toml");
         let file = file.replace("http://127.0.0.1:9500", &lookup.url());
-        let (_, routes) = file.split_once("[[route]]").unwrap();
-        let proxy = Proxy::builder(&api).route(routes).start();
+        let proxy = Proxy::with_printed_file(&api.url(), &file);
 
         Self {
             api,
@@ -77,18 +76,28 @@ fn post(body: &Value) -> Req {
 }
 
 #[test]
-fn retry_with_a_new_id_gets_the_result_on_either_route() {
-    for method in ["transfer.create", "user.rename"] {
-        let deployment = Deployment::start();
-        let proxy = &deployment.proxy;
+fn retry_with_a_new_id_gets_the_result() {
+    let deployment = Deployment::start();
+    let proxy = &deployment.proxy;
 
-        let first = post(&call(method, 1)).header("X-Reply", &result(1).to_string());
-        proxy.send(&first).assert_executed(200);
+    let first = post(&call("transfer.create", 1)).header("X-Reply", &result(1).to_string());
+    proxy.send(&first).assert_executed(200);
 
-        let retry = proxy.send(&post(&call(method, 2)));
-        assert_eq!(retry.assert_replayed(200).json(), result(2));
-        assert_eq!(deployment.api.executions("k"), 1);
+    let retry = proxy.send(&post(&call("transfer.create", 2)));
+    assert_eq!(retry.assert_replayed(200).json(), result(2));
+    assert_eq!(deployment.api.executions("k"), 1);
+}
+
+#[test]
+fn other_method_passes_through_with_a_key_and_no_user() {
+    let deployment = Deployment::start();
+
+    for id in [1, 2] {
+        let login = post(&call("login", id)).without("Authorization");
+        let login = login.header("X-Reply", &result(id).to_string());
+        deployment.proxy.send(&login).assert_unmarked(200);
     }
+    assert_eq!(deployment.api.executions("k"), 2);
 }
 
 #[test]
@@ -108,38 +117,31 @@ fn lost_response_is_recovered_with_the_id_of_the_retry() {
 fn invalid_params_after_a_commit_do_not_release_the_key() {
     let error = json!({ "jsonrpc": "2.0", "id": 1, "error": { "code": -32602 } });
 
-    for (method, status, problem, outcome) in [
-        ("transfer.create", 200, "", "replayed"),
-        ("user.rename", 409, "outcome-unknown", "unknown"),
-    ] {
-        let deployment = Deployment::start();
-        let proxy = &deployment.proxy;
+    let deployment = Deployment::start();
+    let proxy = &deployment.proxy;
 
-        let first = post(&call(method, 1)).header("X-Reply", &error.to_string());
-        proxy.send(&first).assert_marked(200, "unknown");
+    let first = post(&call("transfer.create", 1)).header("X-Reply", &error.to_string());
+    proxy.send(&first).assert_marked(200, "unknown");
 
-        let retry = proxy.send(&post(&call(method, 2)));
-        retry.assert_summary(status, problem, outcome);
-        assert_eq!(deployment.api.executions("k"), 1);
-    }
+    let retry = proxy.send(&post(&call("transfer.create", 2)));
+    assert_eq!(retry.assert_replayed(200).json(), result(2));
+    assert_eq!(deployment.api.executions("k"), 1);
 }
 
 #[test]
-fn retry_after_an_expired_session_is_forwarded_on_either_route() {
+fn retry_after_an_expired_session_is_forwarded() {
     let error = json!({ "id": 1, "error": { "code": 100, "message": "Session expired" } });
 
-    for method in ["transfer.create", "user.rename"] {
-        let deployment = Deployment::start();
-        let proxy = &deployment.proxy;
+    let deployment = Deployment::start();
+    let proxy = &deployment.proxy;
 
-        let first = post(&call(method, 1)).header("X-Reply", &error.to_string());
-        proxy.send(&first).assert_released(200);
+    let first = post(&call("transfer.create", 1)).header("X-Reply", &error.to_string());
+    proxy.send(&first).assert_released(200);
 
-        let retry = post(&call(method, 2)).header("X-Reply", &result(2).to_string());
-        proxy.send(&retry).assert_executed(200);
-        proxy.send(&retry).assert_replayed(200);
-        assert_eq!(deployment.api.requests().len(), 2);
-    }
+    let retry = post(&call("transfer.create", 2)).header("X-Reply", &result(2).to_string());
+    proxy.send(&retry).assert_executed(200);
+    proxy.send(&retry).assert_replayed(200);
+    assert_eq!(deployment.api.requests().len(), 2);
 }
 
 #[test]
