@@ -1,7 +1,7 @@
 """Sends a botocore client's calls through oncegate. See docs/guides/vendor-apis.md.
 
     client = boto3.client("pinpoint-sms-voice-v2", config=Config(proxies={}))
-    protect(client)
+    protect(client, account="123456789012")
     with_key(key, client.send_text_message, DestinationPhoneNumber=number, MessageBody=text)
 
 Leave `endpoint_url` as it is, because the signature must cover the host name of AWS. Without `proxies={}`, botocore
@@ -9,6 +9,7 @@ sends the request unencrypted to HTTP_PROXY, whatever NO_PROXY says. Send reads 
 """
 
 from contextvars import ContextVar
+from functools import partial
 from urllib.parse import urlsplit
 
 ONCEGATE = "127.0.0.1:8082"
@@ -17,8 +18,9 @@ ONCEGATE = "127.0.0.1:8082"
 current_key = ContextVar("current_key")
 
 
-def protect(client):
-    client.meta.events.register("before-sign", add_key)
+def protect(client, account):
+    """`account` names the client's AWS account, so that it never gets the response to another account's call."""
+    client.meta.events.register("before-sign", partial(add_headers, account))
     client.meta.events.register("before-send", send_through_oncegate)
 
 
@@ -35,7 +37,8 @@ def with_key(key, operation, **arguments):
         current_key.reset(token)
 
 
-def add_key(request, **_):
+def add_headers(account, request, **_):
+    request.headers["X-Account"] = account
     request.headers["Idempotency-Key"] = current_key.get()
 
 

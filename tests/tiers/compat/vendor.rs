@@ -21,6 +21,7 @@ use crate::{
     tools,
 };
 
+const AWS_EXAMPLE: &str = "docs/examples/aws/oncegate.toml";
 const AWS_URL: &str = "https://sms-voice.us-east-1.amazonaws.com";
 
 struct Vendor {
@@ -137,15 +138,16 @@ fn job(arguments: [&str; 4]) -> String {
 }
 
 #[test]
-fn retried_job_sends_one_message_even_with_a_new_token() {
+fn retried_job_sends_one_message_and_another_account_does_not_get_its_receipt() {
     let vendor = Vendor::start();
     let proxy = vendor.oncegate(&printed_file());
     let url = url(&proxy);
 
     assert_eq!(job(["stripe", &url, "old", "k"]), "sms_1");
-    assert_eq!(job(["stripe", &url, "new", "k"]), "sms_1");
-    assert_eq!(job(["stripe", &url, "new", "lost"]), "502");
-    assert_eq!(job(["stripe", &url, "new", "lost"]), "409");
+    assert_eq!(job(["stripe", &url, "old", "k"]), "sms_1");
+    assert_eq!(job(["stripe", &url, "other-account", "k"]), "409");
+    assert_eq!(job(["stripe", &url, "old", "lost"]), "502");
+    assert_eq!(job(["stripe", &url, "old", "lost"]), "409");
 
     // There is no further request, such as a health check.
     let requests = vendor.api.requests();
@@ -183,10 +185,12 @@ fn vendor_answers_404_without_the_host_setting() {
 #[test]
 fn signature_is_valid_only_with_the_example_hook() {
     let vendor = Vendor::start();
-    let proxy = vendor.oncegate(&printed_file());
+    let proxy = vendor.oncegate(&read_repo_file(AWS_EXAMPLE));
     let hook = example_hook(&proxy);
 
-    assert_eq!(job(["botocore", &url(&proxy), "", "without-hook"]), "403");
+    // The guide's file forwards a call without a key.
+    let plain = vendor.oncegate(&printed_file());
+    assert_eq!(job(["botocore", &url(&plain), "", "without-hook"]), "403");
 
     let vendor_url = vendor.api.https_url();
     for _ in 0..2 {
@@ -196,9 +200,32 @@ fn signature_is_valid_only_with_the_example_hook() {
 }
 
 #[test]
+fn other_aws_account_does_not_get_the_receipt() {
+    let vendor = Vendor::start();
+    let proxy = vendor.oncegate(&read_repo_file(AWS_EXAMPLE));
+    let (vendor_url, hook) = (vendor.api.https_url(), example_hook(&proxy));
+
+    let attempts = ["shop", "lab", "shop"].map(|account| {
+        let mut worker = tools::python();
+        worker.args([
+            "vendor/worker.py",
+            "botocore",
+            &vendor_url,
+            &hook,
+            "k",
+            account,
+        ]);
+        tools::stdout(&mut worker)
+    });
+
+    assert_eq!(attempts, ["sms_1\n", "409\n", "sms_1\n"]);
+    assert_eq!(vendor.api.executions_total(), 1);
+}
+
+#[test]
 fn jobs_that_share_a_client_each_send_their_own_key() {
     let vendor = Vendor::start();
-    let proxy = vendor.oncegate(&printed_file());
+    let proxy = vendor.oncegate(&read_repo_file(AWS_EXAMPLE));
     let (vendor_url, hook) = (vendor.api.https_url(), example_hook(&proxy));
 
     let together = job(["botocore", &vendor_url, &hook, "a,b"]);
@@ -211,7 +238,7 @@ fn jobs_that_share_a_client_each_send_their_own_key() {
 #[test]
 fn throttled_call_is_sent_again_with_the_aws_route() {
     let vendor = Vendor::start();
-    let proxy = vendor.oncegate(&read_repo_file("docs/examples/aws/oncegate.toml"));
+    let proxy = vendor.oncegate(&read_repo_file(AWS_EXAMPLE));
     let (vendor_url, hook) = (vendor.api.https_url(), example_hook(&proxy));
     let attempt = || job(["botocore", &vendor_url, &hook, "k"]);
 

@@ -413,7 +413,7 @@ fn drills_pass_the_correct_client_and_fail_the_faulty_job() {
 
 #[test]
 fn retried_job_pays_the_vendor_once() {
-    let mut terminal = Terminal::open();
+    let mut terminal = Terminal::with_own_api();
     terminal.follow(&Page::guide("vendor-apis"));
     terminal.expect_payments(1);
 }
