@@ -1,4 +1,4 @@
-// The script's side of scenarios.rs.
+// The script's side of outages.rs.
 
 const readline = require("node:readline");
 

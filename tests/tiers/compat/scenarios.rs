@@ -1,7 +1,4 @@
-//! Runs an application's script against its API, alone or behind oncegate.
-//!
-//! The script gets the API's URL as its last argument. To ask for a fault, it prints the fault's
-//! name and waits for a line of input. Its last line is what the application saw, by scenario.
+//! Runs an application's script against its API, alone or behind oncegate. See `outages.rs`.
 
 use std::{
     net::{SocketAddr, TcpStream},
@@ -13,11 +10,8 @@ use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
 use crate::{
-    clients::Client,
-    support::{
-        fault_relay::FaultRelay, http1::Address, port::ReservedPort, proxy::Proxy,
-        redis::RedisServer, report,
-    },
+    outages::{self, Gate},
+    support::{fault_relay::FaultRelay, http1::Address, port::ReservedPort, proxy::Proxy, report},
 };
 
 /// Returns a version 4 UUID, which is the same in every attempt of the operation `name`.
@@ -27,51 +21,36 @@ pub(crate) fn key_of(name: &str) -> String {
     uuid.to_string()
 }
 
-/// Returns what `script` saw. With a `file`, it calls `api` through oncegate, on Redis.
+/// Returns what `script` saw. With a `file`, it calls `api` through oncegate.
+///
+/// The script gets the URL as its last argument. The API's first response to a request for the
+/// recipient `lost` is lost, if that request comes before the API's outage.
 pub(crate) fn run(mut script: Command, api: SocketAddr, file: Option<&str>) -> Value {
     // The API is reached through a relay, so that it keeps its ledger during an outage.
     let port = ReservedPort::new();
     let start_relay = || FaultRelay::start_on(port.address, Address::Tcp(api));
-    let mut relay = Some(start_relay());
+    let relay = start_relay();
+    relay.lose_reply_to(b"\"lost\"");
+    let mut relay = Some(relay);
 
-    let mut oncegate = file.map(|file| {
-        let store = RedisServer::start();
-        let file = file.replace("[store]\n", &format!("[store]\nurl = {:?}\n", store.url()));
-        let proxy = Proxy::with_printed_file(&format!("http://{}", port.address), &file);
-        (proxy, store)
+    let url = format!("http://{}", port.address);
+    let mut gate = file.map(|file| Gate::start(file, |file| Proxy::with_printed_file(&url, file)));
+    let entry = gate
+        .as_ref()
+        .map_or(port.address, |gate| gate.proxy.address().tcp());
+
+    script.arg(format!("http://{entry}"));
+    let seen = outages::run(&mut script, gate.as_mut(), |is_running| {
+        relay = is_running.then(start_relay);
+        while relay.is_none() && TcpStream::connect(port.address).is_ok() {
+            thread::yield_now();
+        }
     });
 
-    let address = oncegate
-        .as_ref()
-        .map_or(port.address, |(proxy, _)| proxy.address().tcp());
-    let client = Client::spawn(script.arg(format!("http://{address}")));
-
-    loop {
-        match (client.result().as_str(), &mut oncegate) {
-            ("lose response", _) => relay.as_ref().unwrap().lose_reply_to(b"\"lost\""),
-            ("stop API", _) => {
-                relay = None;
-                while TcpStream::connect(port.address).is_ok() {
-                    thread::yield_now();
-                }
-            }
-            ("start API", _) => relay = Some(start_relay()),
-            ("stop store" | "start store", None) => {}
-            ("stop store", Some((_, store))) => store.kill(),
-            ("start store", Some((proxy, store))) => {
-                proxy.wait_not_ready();
-                store.restart();
-                proxy.wait_ready();
-            }
-            (seen, oncegate) => {
-                if let Some((proxy, _)) = oncegate {
-                    expect_only_outages(proxy);
-                }
-                return serde_json::from_str(seen).expect(seen);
-            }
-        }
-        client.begin(&Value::Null);
+    if let Some(gate) = gate {
+        expect_only_outages(&gate.proxy);
     }
+    seen
 }
 
 /// Asserts that the report blames neither the probe nor a release.

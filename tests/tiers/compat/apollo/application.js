@@ -116,11 +116,7 @@ run({
     const attempt = transfer(await connect(), "twice");
     return [await attempt(), await attempt()];
   },
-  async "lost response"() {
-    const attempt = transfer(await connect(), "lost");
-    await ask("lose response");
-    return attempt();
-  },
+  "lost response": async () => transfer(await connect(), "lost")(),
   async "API outage"() {
     const attempt = transfer(await connect(), "api");
     await ask("stop API");

@@ -91,7 +91,6 @@ run({
   async "lost response"() {
     const [client, attempt] = [await connect(), transfer("lost")];
     await client.listTools();
-    await ask("lose response");
     return [await attempt(client), await attempt(client)];
   },
   async "API outage"() {

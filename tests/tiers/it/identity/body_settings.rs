@@ -198,7 +198,16 @@ fn examples_with_secrets_use_the_keys_that_init_generates() {
     let store_of = |file: &str| file.parse::<toml::Table>().unwrap().remove("store");
     let generated = store_of(&fs::read_to_string(&path).unwrap()).unwrap();
 
-    for example in ["soap", "parse", "hidden-field", "xml-rpc", "zabbix"] {
+    for example in [
+        "soap",
+        "parse",
+        "hidden-field",
+        "xml-rpc",
+        "zabbix",
+        "graphql",
+        "mcp",
+        "json-rpc",
+    ] {
         let file = read_repo_file(&format!("docs/examples/{example}.toml"));
         assert_eq!(store_of(&file).as_ref(), Some(&generated), "{example}");
 
