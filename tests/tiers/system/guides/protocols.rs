@@ -15,16 +15,6 @@ use crate::support::{
 /// The guides that add a route for a protocol. Each makes one payment.
 const GUIDES: [&str; 3] = ["graphql", "json-rpc", "soap"];
 
-fn steps_of(guide: &str) -> Page {
-    const SETUP: &str = "Set up an example";
-
-    let page = Page::guide(guide);
-    if page.text.contains(SETUP) {
-        return page.without(SETUP);
-    }
-    page
-}
-
 const EARLIER_PAYMENT: &str = r#"curl -si http://127.0.0.1:8080/api/payments \
     -H 'Authorization: Bearer alice' -H 'Idempotency-Key: earlier' -d '{"amount": 1}'"#;
 
@@ -34,7 +24,7 @@ fn each_route_is_added_without_losing_earlier_records() {
         let mut terminal = Terminal::with_own_oncegate();
         terminal.expect(EARLIER_PAYMENT, "Idempotency-Status: executed");
 
-        terminal.follow(&steps_of(guide));
+        terminal.follow(&Page::guide(guide));
 
         terminal.expect(EARLIER_PAYMENT, "Idempotency-Status: replayed");
         terminal.expect_payments(2);
@@ -47,7 +37,7 @@ fn routes_of_all_protocols_fit_in_one_file() {
     terminal.follow(&Page::guide("webhooks").section("Add a route"));
 
     for (earlier, guide) in GUIDES.into_iter().enumerate() {
-        terminal.follow(&steps_of(guide));
+        terminal.follow(&Page::guide(guide));
         terminal.expect_payments(earlier + 1);
     }
 }
