@@ -49,7 +49,9 @@ impl Address {
                 )?;
                 rustix::net::bind(&socket, &SocketAddr::from((OTHER_PEER, 0)))?;
                 rustix::net::connect(&socket, address)?;
-                Socket::Tcp(socket.into())
+                let stream = TcpStream::from(socket);
+                stream.set_nodelay(true)?;
+                Socket::Tcp(stream)
             }
             Self::Unix(path) => Socket::Unix(UnixStream::connect(path)?),
         };

@@ -225,9 +225,9 @@ impl TlsClient {
 
     /// Connects and completes the client side of the handshake.
     pub fn try_connect(&self, address: &Address) -> io::Result<Socket> {
-        let mut tcp = TcpStream::connect_timeout(&address.tcp(), DEADLINE)?;
-        tcp.set_nodelay(true)?;
-        tcp.set_read_timeout(Some(DEADLINE))?;
+        let Socket::Tcp(mut tcp) = address.connect()? else {
+            panic!("TLS needs a TCP address");
+        };
         let (config, name) = self.clone().into_parts();
         let mut session = ClientConnection::new(config, name).map_err(io::Error::other)?;
         while session.is_handshaking() {

@@ -1,12 +1,13 @@
-//! Pins the answer to a retry that changes one header, for each kind of scope, key and header. The
-//! answers are in `tests/fixtures/header-matrix.md`.
+//! Pins the answer to a retry that changes one header, for each kind of scope, key, peer and
+//! header. The answers are in `tests/fixtures/header-matrix.md`.
 
-use std::{env, fs};
+use std::{env, fs, mem};
 
 use serde_json::json;
 
 use crate::support::{
     client::{Client, Req, Response},
+    http1::Address,
     jwt::{claims_with, hmac_token},
     proxy::Proxy,
     repo::{read_repo_file, repo_root},
@@ -36,7 +37,15 @@ file, run `ONCEGATE_BLESS=1 cargo test --test it header_matrix`.
 | `run` | Executes |
 | `409` | Gets 409 `caller-changed` |
 | `422` | Gets 422 `key-reused` |
+| `400` | Is not sent, because the first request gets 400 `request-invalid` |
 | Empty | Has no valid credential, so there is nothing to compare |
+";
+
+const INTRODUCTION_OF_PEERS: &str = "
+## By peer
+
+The tables above are for a trusted peer. Here each column is a kind of peer, and *listed* means that `Connection` lists
+the header in both requests. A cell is in parentheses if the API does not get the header as it was sent.
 ";
 
 /// A header, and its values in the two requests.
@@ -105,6 +114,24 @@ const CHANGES: &[[&str; 3]] = &[
     ["X-Fingerprinted", "1", "2"],
     ["X-Included", "1", "2"],
     ["X-Excluded-Token", "a", "b"],
+];
+
+/// The changes whose result may depend on the peer or on `Connection`.
+const CHANGES_BY_PEER: &[[&str; 3]] = &[
+    ["X-Forwarded-Host", "a.test", "b.test"],
+    ["Forwarded", "host=a.test", "host=b.test"],
+    ["X-Forwarded-Prefix", "/shop-a", "/shop-b"],
+    ["X_Forwarded_Prefix", "/shop-a", "/shop-b"],
+    ["X-Forwarded-User", "a", "b"],
+    ["X-Forwarded-Email", "a", "b"],
+    ["X-Forwarded-Client-Cert", "URI=a", "URI=b"],
+    ["X-Forwarded-For", "192.0.2.1", "192.0.2.2"],
+    ["X-Real-IP", "192.0.2.1", "192.0.2.2"],
+    ["X-Server-IP", "192.0.2.1", "192.0.2.2"],
+    ["X-Envoy-Original-Path", "/a/pay", "/b/pay"],
+    ["X-Member-Id", "1", "2"],
+    ["X-Tenant-Id", "1", "2"],
+    ["X-Dry-Run", "true", "false"],
 ];
 
 /// A kind of `scope`, and the credentials of its requests.
@@ -217,13 +244,16 @@ impl Column {
 }
 
 /// Sends the requests of the matrix, and counts those that execute.
-struct Sender {
+struct Sender<'a> {
+    upstream: &'a Upstream,
     client: Client,
+    /// Whether `Connection` lists the header that changes.
+    lists_header: bool,
     cells: usize,
     executions: usize,
 }
 
-impl Sender {
+impl Sender<'_> {
     fn cell(&mut self, key: Key, route: usize, [name, first, second]: [&str; 3]) -> &'static str {
         self.cells += 1;
 
@@ -233,13 +263,17 @@ impl Sender {
         for (name, value) in column.headers {
             request = column.add_header(request, name, value);
         }
+        if self.lists_header {
+            request = request.header("Connection", name);
+        }
         let request = request.body(body);
 
         let first = self.send(&column.add_header(request.clone(), name, first));
-        if first.status == 401 {
-            return "";
-        }
-        first.assert_executed(201);
+        match (first.status, &*first.problem_type()) {
+            (400, "request-invalid") => return "400",
+            (401, _) => return "",
+            _ => first.assert_executed(201),
+        };
 
         let second = self.send(&column.add_header(request, name, second));
         match (second.idempotency_status(), &*second.problem_type()) {
@@ -268,15 +302,56 @@ impl Sender {
         }
         format!("\n## {}\n\n{}", key.title(), markdown(&rows))
     }
+
+    /// Returns a cell that also shows whether the API gets the header.
+    fn cell_with_delivery(&mut self, key: Key, route: usize, change: [&str; 3]) -> String {
+        let answer = self.cell(key, route, change);
+
+        let [name, values @ ..] = change;
+        let received = self.upstream.last_request();
+        let is_delivered = (received.header(name)).is_some_and(|value| values.contains(&value));
+        if is_delivered || answer == "400" {
+            answer.to_owned()
+        } else {
+            format!("({answer})")
+        }
+    }
+
+    /// `peers` has the name of each kind of peer, and a connection from it.
+    fn table_by_peer(&mut self, key: Key, route: usize, peers: &mut [(&str, Client)]) -> String {
+        let to_row = |texts: &[&str; 3]| Vec::from(texts.map(str::to_owned));
+        let mut titles = to_row(&["Header", "First", "Second"]);
+        let mut rows = Vec::from_iter(CHANGES_BY_PEER.iter().map(to_row));
+
+        for (peer, client) in peers {
+            mem::swap(&mut self.client, client);
+            for (lists_header, suffix) in [(false, ""), (true, ", listed")] {
+                self.lists_header = lists_header;
+                titles.push(format!("{peer}{suffix}"));
+                for (row, &change) in rows.iter_mut().zip(CHANGES_BY_PEER) {
+                    row.push(self.cell_with_delivery(key, route, change));
+                }
+            }
+            mem::swap(&mut self.client, client);
+        }
+
+        rows.insert(0, titles);
+        let (title, scope) = (key.title(), COLUMNS[route].name);
+        format!("\n### {title}: {scope}\n\n{}", markdown(&rows))
+    }
 }
 
-fn markdown(rows: &[Vec<&str>]) -> String {
+fn markdown(rows: &[Vec<impl AsRef<str>>]) -> String {
+    let rows = Vec::from_iter(
+        rows.iter()
+            .map(|row| Vec::from_iter(row.iter().map(AsRef::as_ref))),
+    );
     let widths: Vec<_> = (0..rows[0].len())
         .map(|index| rows.iter().map(|row| row[index].len()).fold(3, usize::max))
         .collect();
 
     let mut lines = Vec::new();
-    for row in rows {
+    for row in &rows {
         let cells = row.iter().zip(&widths);
         lines.push(Vec::from_iter(
             cells.map(|(text, width)| format!("{text:width$}")),
@@ -288,13 +363,16 @@ fn markdown(rows: &[Vec<&str>]) -> String {
     lines.map(|line| format!("| {line} |\n")).collect()
 }
 
-fn start_proxy(ca: &TestCa, upstream: &Upstream) -> Proxy {
+fn start_proxy(ca: &TestCa, upstream: &Upstream, trusted_proxy: &str) -> Proxy {
     let mut config = tls_proxy(
         ca,
         upstream,
         ", client_ca = 'ca.crt', client_auth = 'required'",
     )
-    .set("server", "trusted_proxies = ['127.0.0.1/32']")
+    .set(
+        "server",
+        &format!("trusted_proxies = ['{trusted_proxy}/32']"),
+    )
     .set("jwt", &format!("secret = '{JWT_SECRET}'"))
     .defaults("fingerprint.headers = ['X-Fingerprinted']")
     .defaults("caller_headers = { include = ['X-Included'], exclude = ['X-Excluded-Token'] }")
@@ -320,17 +398,43 @@ fn answers_are_those_in_the_matrix() {
     }));
     let ca = TestCa::new();
     ca.issue("client", "client.test");
-    let proxy = start_proxy(&ca, &upstream);
+    let trusting = start_proxy(&ca, &upstream, "127.0.0.1");
+    let distrusting = start_proxy(&ca, &upstream, "192.0.2.1");
+    let connect =
+        |address: &Address| TlsClient::with_client_cert(&ca, &ca, "client").connect(address);
 
     let mut sender = Sender {
-        client: TlsClient::with_client_cert(&ca, &ca, "client").connect(proxy.address()),
+        upstream: &upstream,
+        client: connect(trusting.address()),
+        lists_header: false,
         cells: 0,
         executions: 0,
     };
     let tables = [Key::Random, Key::Guessable, Key::Absent].map(|key| sender.table(key));
+
+    let other_peer = Address::TcpFromOtherPeer(distrusting.address().tcp());
+    let mut peers = [
+        ("trusted", connect(trusting.address())),
+        ("local", connect(distrusting.address())),
+        ("other", connect(&other_peer)),
+    ];
+    let (api_key, webhook) = (0, COLUMNS.len() - 1);
+    let tables_by_peer = [
+        (Key::Random, api_key),
+        (Key::Guessable, api_key),
+        (Key::Absent, api_key),
+        (Key::Random, webhook),
+    ]
+    .map(|(key, route)| sender.table_by_peer(key, route, &mut peers));
     assert_eq!(upstream.executions_total(), sender.executions);
 
-    let actual = INTRODUCTION.to_owned() + &tables.concat();
+    let actual = [
+        INTRODUCTION,
+        &tables.concat(),
+        INTRODUCTION_OF_PEERS,
+        &tables_by_peer.concat(),
+    ]
+    .concat();
     if env::var_os("ONCEGATE_BLESS").is_some() {
         fs::write(repo_root().join(MATRIX), &actual).unwrap();
     }
