@@ -21,6 +21,7 @@ pub use self::{
         key::IdempotencyKey,
         keyring::{HashKey, KeyId, Keyring, StoreKey},
         other_headers::OtherHeaders,
+        received::{PeerKind, ReceivedRequest},
         request::IdentifiedRequest,
         stamp::Stamp,
     },

@@ -3,10 +3,17 @@
 use std::path::Path;
 
 use http::{HeaderMap, HeaderName, HeaderValue};
-use oncegate_core::idempotency::{identity::caller::ClientCertificate, message::request::trim_ows};
+use oncegate_core::idempotency::{
+    PeerKind, ReceivedRequest, identity::caller::ClientCertificate, message::request::trim_ows,
+};
 
 use super::error::CliError;
-use crate::tls;
+use crate::{config::Settings, tls};
+
+/// Returns the request with `headers`, as it comes from a trusted peer.
+pub(super) fn receive(settings: &Settings, headers: HeaderMap) -> ReceivedRequest {
+    ReceivedRequest::of_headers(headers, PeerKind::Trusted, &settings.proxy.trusted_headers)
+}
 
 /// Parses `Name: value` arguments. An error identifies the argument by `label` and position,
 /// because its text may contain a credential.

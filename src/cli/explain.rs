@@ -10,7 +10,7 @@ use std::path::PathBuf;
 
 use oncegate_core::idempotency::{
     CancelHeader, RequestHead, WallMillis,
-    identity::caller::{PeerTrust, UpstreamIdentity, VerifiedIdentity, strip_untrusted_headers},
+    identity::caller::{UpstreamIdentity, VerifiedIdentity},
     probe::verdict,
 };
 
@@ -93,11 +93,9 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
 
     // The proxy removes other spellings of a trusted header even if it trusts the peer.
     let proxy = &loaded.settings.proxy;
-    strip_untrusted_headers(
-        &mut request.headers,
-        &proxy.trusted_headers,
-        PeerTrust::Trusted,
-    );
+    request.headers = derive_id::receive(&loaded.settings, request.headers)
+        .parts
+        .headers;
     request.cancel = CancelHeader::take(&mut request.headers, &proxy.key_headers);
 
     let explanation = explanation::explain(&loaded.settings, &request);

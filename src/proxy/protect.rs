@@ -130,10 +130,9 @@ async fn run(
         }
     };
 
-    let headers = body.headers(&context.inbound.parts.headers);
+    let (policy, received) = (&route.policy, &context.inbound);
     let (namespace, hash_key) = (&context.config.settings.namespace, &context.proxy.hash_key);
-    let request = IdentifiedRequest::new(&route.policy, headers, key, &caller, namespace, hash_key)
-        .with_local_hosts(context.inbound.local_hosts());
+    let request = IdentifiedRequest::new(policy, received, body, key, &caller, namespace, hash_key);
     let operation = Operation::read(context, route, request, upload, parsed, access).await?;
 
     let mut acquirer = Acquirer::new(&operation);

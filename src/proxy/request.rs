@@ -7,6 +7,8 @@ pub(super) mod validate;
 
 use std::{
     mem,
+    net::IpAddr,
+    ops::Deref,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -21,7 +23,7 @@ use http::{
 use http_body_util::BodyExt;
 use oncegate_core::{
     idempotency::{
-        CancelHeader, Overload, RequestHead,
+        CancelHeader, Overload, ReceivedRequest, RequestHead,
         policy::{KeyRules, json_template::JsonTemplate, transport::Transport},
     },
     routes::Route,
@@ -29,7 +31,6 @@ use oncegate_core::{
 
 use self::{
     client::{AbortOnDisconnect, ClientConnection, HalfCloseGrace},
-    peer::Peer,
     validate::{ProtocolError, ValidatedHead},
 };
 use super::{
@@ -40,7 +41,7 @@ use super::{
 };
 use crate::upstream::{
     LastAddress,
-    headers::{self, ClientHop, RequestKind, RewriteError},
+    headers::{self, ClientHop, Placeholder, RequestKind, RewriteError},
 };
 
 /// The state that every stage of request handling needs.
@@ -66,9 +67,12 @@ pub(crate) struct RequestContext {
 /// A validated request head as received. It is shared with tasks that may outlive the client
 /// connection.
 pub(super) struct InboundHead {
-    pub(super) parts: Parts,
+    received: ReceivedRequest,
     pub(super) validated: ValidatedHead,
-    peer: Peer,
+    /// The peer's address, or `None` on a Unix socket.
+    address: Option<IpAddr>,
+    /// Set if the peer seems to be a proxy that is missing from `server.trusted_proxies`.
+    placeholder: Option<Placeholder>,
     is_encrypted: bool,
     /// What is known about TLS, apart from the headers that remain in `parts`.
     pub(super) transport: Transport,
@@ -84,31 +88,32 @@ impl RequestContext {
         proxy: Arc<Proxy>,
         config: Arc<ConfigSnapshot>,
         client: Arc<dyn ClientConnection>,
-        mut parts: Parts,
+        parts: Parts,
         validated: ValidatedHead,
     ) -> Self {
         // An upstream that is reached over TLS may take every request for an HTTPS request.
         let uses_tls = client.is_encrypted()
             || config.upstream.settings().tls.is_some()
             || parts.uri.scheme() == Some(&Scheme::HTTPS);
-        let mut transport = if uses_tls {
-            Transport::MaybeTls
-        } else {
-            Transport::Plain
+
+        let address = client.peer();
+        let kind = peer::kind_of(&config.settings, address);
+        let mut received = ReceivedRequest::new(parts, kind, &config.settings.trusted_headers);
+
+        let transport = match received.sent_by_unlisted_proxy() {
+            _ if uses_tls => Transport::MaybeTls,
+            Some(sent) => Transport::of_request(sent, &validated.authority),
+            None => Transport::Plain,
         };
+        let placeholder = address.and_then(|peer| peer::placeholder_for(&config, peer, &received));
+        proxy.observations.peers.record(placeholder.and(address));
 
-        let peer = Peer::inspect(&config, client.peer(), &mut parts.headers, |received| {
-            if transport == Transport::Plain {
-                transport = Transport::of_request(received, &validated.authority);
-            }
-        });
-        proxy.observations.peers.record(peer.untrusted_proxy());
-
-        let cancel = CancelHeader::take(&mut parts.headers, &config.settings.key_headers);
+        let cancel = CancelHeader::take(&mut received.parts.headers, &config.settings.key_headers);
         let inbound = Arc::new(InboundHead {
-            parts,
+            received,
             validated,
-            peer,
+            address,
+            placeholder,
             is_encrypted: client.is_encrypted(),
             transport,
             key_removing_route: OnceLock::new(),
@@ -174,10 +179,9 @@ impl RequestContext {
 
         let (mut empty, ()) = Request::new(()).into_parts();
         empty.version = inbound.parts.version;
-        let head = mem::replace(&mut inbound.parts, empty);
+        let head = mem::replace(&mut inbound.received.parts, empty);
 
-        self.inbound
-            .rewrite_for_upstream(&self.proxy, &self.config, head, kind)
+        inbound.rewrite(&self.proxy, &self.config, head, inbound, kind)
     }
 
     /// Takes one of the `max_executions` permits of `route`: for an execution, a `forward-auth` or
@@ -191,12 +195,15 @@ impl RequestContext {
     }
 }
 
-impl InboundHead {
-    /// Returns a local peer's `Forwarded` and `X-Forwarded-Host`, which `parts` lacks.
-    pub(super) fn local_hosts(&self) -> Option<&HeaderMap> {
-        self.peer.local_hosts.as_ref()
-    }
+impl Deref for InboundHead {
+    type Target = ReceivedRequest;
 
+    fn deref(&self) -> &ReceivedRequest {
+        &self.received
+    }
+}
+
+impl InboundHead {
     pub(super) fn record_accepted_lookup(&self) {
         self.has_accepted_lookup.store(true, Relaxed);
     }
@@ -213,38 +220,45 @@ impl InboundHead {
         config: &ConfigSnapshot,
         kind: RequestKind,
     ) -> Result<Parts, ProtocolError> {
-        self.rewrite_for_upstream(proxy, config, self.parts.clone(), kind)
+        self.rewrite(proxy, config, self.parts.clone(), self, kind)
     }
 
-    /// Removes hop-by-hop headers from `head` and adds forwarding headers for this request's
-    /// client. The head may be that of another request, such as a probe.
-    ///
-    /// # Errors
-    /// Fails if the head has too many headers, or its host is not a valid header value.
-    pub(super) fn rewrite_for_upstream(
+    /// Rewrites the `head` of a lookup or a probe, to which the client's `Connection` does not apply.
+    pub(super) fn rewrite_own_request(
+        &self,
+        proxy: &Proxy,
+        config: &ConfigSnapshot,
+        head: Parts,
+    ) -> Result<Parts, ProtocolError> {
+        let same_peer = ReceivedRequest::of_headers(HeaderMap::new(), self.peer, &[]);
+        self.rewrite(proxy, config, head, &same_peer, RequestKind::Protected)
+    }
+
+    /// Removes from `head` what does not reach the upstream, and adds forwarding headers for this
+    /// request's client. Fails if it has too many headers, or its host is not a valid header value.
+    fn rewrite(
         &self,
         proxy: &Proxy,
         config: &ConfigSnapshot,
         mut head: Parts,
+        received: &ReceivedRequest,
         kind: RequestKind,
     ) -> Result<Parts, ProtocolError> {
         let hop = ClientHop {
-            peer: self.peer.address,
-            kind: self.peer.kind,
+            peer: self.address,
+            received,
             scheme: if self.is_encrypted { "https" } else { "http" },
             authority: &self.validated.authority,
             pseudonym: &proxy.pseudonym,
             version: self.parts.version,
         };
 
-        for (name, value) in self.local_hosts().into_iter().flatten() {
-            let appended = head.headers.try_append(name, value.clone());
-            appended.map_err(RewriteError::from)?;
-        }
+        let added = self.add_local_hosts(&mut head.headers);
+        added.map_err(RewriteError::from)?;
 
         let settings = config.upstream.settings();
         let mut outbound = headers::rewrite_request(head, &hop, kind, settings)?;
-        if let Some(placeholder) = self.peer.placeholder {
+        if let Some(placeholder) = self.placeholder {
             placeholder.write(&mut outbound.headers, &hop, settings.forwarded)?;
         }
         if let Some(route) = self.key_removing_route.get() {

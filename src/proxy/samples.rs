@@ -111,13 +111,13 @@ impl Fixture {
             inbound,
             ..
         } = &self.context;
-        let (headers, namespace) = (&inbound.parts.headers, &config.settings.namespace);
         IdentifiedRequest::new(
             &route.policy,
-            headers,
+            inbound,
+            BodyCredentials::NONE,
             &self.key,
             &self.caller,
-            namespace,
+            &config.settings.namespace,
             &proxy.hash_key,
         )
     }

@@ -22,14 +22,16 @@ use http::{
     header::{self, Entry, OccupiedEntry},
     request, response,
 };
+pub(crate) use oncegate_core::idempotency::message::request::{list, list_members};
 use oncegate_core::idempotency::{
-    RecordId,
-    message::request::{is_same_name, remove_headers, single_header, trim_ows},
+    ReceivedRequest, RecordId,
+    identity::received::{NominatedHeaders, RECORD_ID_HEADER, is_hop_by_hop},
+    message::request::{remove_headers, single_header, trim_ows},
 };
 
 use self::trailers::TrailerFilter;
 pub(crate) use self::{
-    forwarded::{CDN_LOOP, Pseudonym, is_forwarding, is_set_by_proxies},
+    forwarded::{CDN_LOOP, Pseudonym},
     placeholder::{PLACEHOLDER_ADDRESS, Placeholder},
     trailers::exclude_from_trailers,
 };
@@ -40,26 +42,14 @@ use super::{HostPolicy, Settings};
 pub(crate) struct ClientHop<'a> {
     /// The peer address, or `None` on a Unix socket.
     pub peer: Option<IpAddr>,
-    pub kind: PeerKind,
+    /// Decides which headers are forwarded.
+    pub received: &'a ReceivedRequest,
     pub scheme: &'static str,
     /// The authority from the request target, `:authority` or `Host`. Empty if the request has none
     /// (HTTP/1.0).
     pub authority: &'a str,
     pub pseudonym: &'a Pseudonym,
     pub version: Version,
-}
-
-/// What happens to the forwarding headers of a peer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum PeerKind {
-    /// It is in `server.trusted_proxies`, or on a Unix socket. Its headers are kept and completed.
-    Trusted,
-    /// It is not trusted, and is `127.0.0.1` or `::1`. An upstream on the same host sees that
-    /// address with or without this proxy, and judges the headers as it always has. They pass
-    /// unchanged.
-    Local,
-    /// Its headers are replaced.
-    Untrusted,
 }
 
 /// How a request is forwarded.
@@ -87,83 +77,6 @@ impl From<header::MaxSizeReached> for RewriteError {
     fn from(_: header::MaxSizeReached) -> Self {
         Self::TooManyHeaders
     }
-}
-
-/// Headers that are hop-by-hop even if `Connection` does not list them.
-const HOP_BY_HOP: [&str; 8] = [
-    "connection",
-    "proxy-connection",
-    "keep-alive",
-    "te",
-    "transfer-encoding",
-    "upgrade",
-    "http2-settings",
-    "proxy-authorization",
-];
-
-/// Headers that control message parsing and routing. Listing them in `Connection` does not remove
-/// them, and trailers cannot contain them.
-const FRAMING: [&str; 3] = ["host", "content-length", "transfer-encoding"];
-
-/// The `Idempotency-Record-Id` request header. The upstream can trust it, because only the proxy
-/// sets it.
-const RECORD_ID: &str = "idempotency-record-id";
-
-fn is_one_of(name: &HeaderName, names: &[&str]) -> bool {
-    names.contains(&name.as_str())
-}
-
-fn is_hop_by_hop(name: &HeaderName) -> bool {
-    is_one_of(name, &HOP_BY_HOP)
-}
-
-/// Returns whether `name` is [`RECORD_ID`]. Spellings with underscores count too, because CGI-style
-/// servers do not tell `_` from `-`.
-fn is_record_id(name: &HeaderName) -> bool {
-    is_same_name(name.as_str(), RECORD_ID)
-}
-
-/// Returns whether some server takes a body's length from the header `name`. If the proxy does not,
-/// that server would parse a part of the body as the next request.
-///
-/// CGI-style servers accept spellings with underscores. To old versions of gunicorn, the obsolete
-/// `Sec-WebSocket-Key1` means a body of eight bytes.
-fn may_set_body_length(name: &HeaderName) -> bool {
-    ["content-length", "transfer-encoding", "sec-websocket-key1"]
-        .into_iter()
-        .any(|known| is_same_name(name.as_str(), known))
-}
-
-/// The header names listed in `Connection`, in lower case. These headers are hop-by-hop and must
-/// not be forwarded.
-#[derive(Clone, Debug, Default)]
-struct NominatedHeaders {
-    names: Vec<Vec<u8>>,
-}
-
-impl NominatedHeaders {
-    fn listed_in(headers: &HeaderMap) -> Self {
-        let names = list(headers, header::CONNECTION)
-            .filter(|member| !cannot_be_nominated(member))
-            .map(<[u8]>::to_ascii_lowercase)
-            .collect();
-        Self { names }
-    }
-
-    fn contains(&self, name: &HeaderName) -> bool {
-        self.names
-            .iter()
-            .any(|nominated| nominated == name.as_str().as_bytes())
-    }
-}
-
-/// Returns whether a `member` of `Connection` has no effect on which headers are removed. `close`
-/// names no header, and [`HOP_BY_HOP`] and [`FRAMING`] headers have their own rules.
-fn cannot_be_nominated(member: &[u8]) -> bool {
-    let equals_member = |name: &str| member.eq_ignore_ascii_case(name.as_bytes());
-    equals_member("close")
-        || HOP_BY_HOP.into_iter().any(equals_member)
-        || FRAMING.into_iter().any(equals_member)
 }
 
 /// The hop-by-hop headers that the proxy itself sends to the upstream, on the client's behalf.
@@ -234,10 +147,8 @@ fn upgrade_header(
 /// - The target becomes origin-form with the same path and query bytes, or `*` for a server-wide
 ///   `OPTIONS`.
 /// - `Host` follows [`Settings::host`].
-/// - Hop-by-hop headers and `Idempotency-Record-Id` are removed, and `CDN-Loop` is added.
-///   `Connection` cannot remove [every header](forwarded::is_set_by_proxies).
-/// - The forwarding headers follow [`PeerKind`] and [`Settings::forwarded`].
-/// - Nonstandard headers that [may set the body's length](may_set_body_length) are removed.
+/// - Headers that do not [reach the upstream](ReceivedRequest::reaches_upstream) are removed.
+/// - `CDN-Loop` is added, and so are the forwarding headers of [`Settings::forwarded`].
 /// - `Max-Forwards` is decremented for `OPTIONS`.
 ///
 /// `Content-Length` and `Transfer-Encoding` are left for [`super::Connection::send`] to set.
@@ -253,20 +164,16 @@ pub(crate) fn rewrite_request(
 ) -> Result<request::Parts, RewriteError> {
     let headers = &mut parts.headers;
 
-    let mut nominated = NominatedHeaders::default();
     let mut own = OwnHopByHop::default();
     for name in headers.keys() {
         match *name {
-            header::CONNECTION => nominated = NominatedHeaders::listed_in(headers),
             header::TE => own.accepts_trailers = accepts_trailers(headers),
             header::UPGRADE => own.upgrade = upgrade_header(headers, hop, kind),
             _ => {}
         }
     }
 
-    remove_headers(headers, |name| {
-        must_remove_from_request(name, &nominated, &own, hop, kind)
-    });
+    remove_headers(headers, |name| must_remove(name, &own, hop, kind));
     if hop.version == Version::HTTP_2 {
         convert_http2_values(headers)?;
     }
@@ -282,7 +189,8 @@ pub(crate) fn rewrite_request(
     forwarded::add_hop(headers, hop, settings)?;
 
     // The nominated names must also be removed from the trailers, which arrive after the body.
-    if !nominated.names.is_empty() {
+    if kind != RequestKind::Protected && !hop.received.nominated.is_empty() {
+        let nominated = hop.received.nominated.clone();
         parts.extensions.insert(TrailerFilter::new(nominated));
     }
     // A target without an authority, such as `/orders?page=2`, is forwarded as it is.
@@ -295,9 +203,8 @@ pub(crate) fn rewrite_request(
 
 /// Returns whether the client's header `name` is removed. A header that gets a new value later is
 /// kept, so that it keeps its position.
-fn must_remove_from_request(
+fn must_remove(
     name: &HeaderName,
-    nominated: &NominatedHeaders,
     own: &OwnHopByHop,
     hop: &ClientHop<'_>,
     kind: RequestKind,
@@ -311,13 +218,7 @@ fn must_remove_from_request(
         header::UPGRADE => own.upgrade.is_none(),
         // The body of a protected request has already been read, and its trailers are dropped.
         header::EXPECT | header::TRAILER if kind == RequestKind::Protected => true,
-        _ => {
-            is_hop_by_hop(name)
-                || (nominated.contains(name) && !is_set_by_proxies(name))
-                || is_record_id(name)
-                || may_set_body_length(name)
-                || forwarded::is_spoofed(name, hop)
-        }
+        _ => !hop.received.reaches_upstream(name),
     }
 }
 
@@ -414,7 +315,7 @@ fn is_server_wide_options(parts: &request::Parts) -> bool {
 /// Adds `Idempotency-Record-Id` to a rewritten request. Returns `None` if `headers` is full.
 #[must_use]
 pub(crate) fn insert_record_id(headers: &mut HeaderMap, id: &RecordId) -> Option<()> {
-    let name = const { HeaderName::from_static(RECORD_ID) };
+    let name = const { HeaderName::from_static(RECORD_ID_HEADER) };
     let value = HeaderValue::try_from(id.to_string()).ok()?;
     headers.try_insert(name, value).ok()?;
     Some(())
@@ -476,19 +377,6 @@ fn keep_first_content_length(headers: &mut HeaderMap) {
 
 #[cfg(test)]
 mod tests;
-
-/// Returns the trimmed, non-empty members of a comma-separated header value (RFC 9110 §5.6.1).
-pub(crate) fn list_members(value: &HeaderValue) -> impl Iterator<Item = &[u8]> {
-    value
-        .as_bytes()
-        .split(|byte| *byte == b',')
-        .map(trim_ows)
-        .filter(|member| !member.is_empty())
-}
-
-pub(crate) fn list(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &[u8]> {
-    headers.get_all(name).into_iter().flat_map(list_members)
-}
 
 /// Returns the members of a comma-separated header, like [`list`] but for `stored` headers.
 pub(crate) fn stored_list(

@@ -1,6 +1,7 @@
 //! Identifies an operation. The [`key`] and the [`caller`] select its record, the [`fingerprint`]
 //! and the [`other_headers`] tell a retry from another request, and the [`stamp`] lets a probe find
-//! it in the upstream. [`coverage`] says which header enters which hash.
+//! it in the upstream. [`received`] says which headers are read and forwarded, and [`coverage`]
+//! which of them enter which hash.
 
 pub mod caller;
 pub mod coverage;
@@ -14,5 +15,6 @@ pub mod key_lookup;
 pub(crate) mod keyring;
 pub mod other_headers;
 pub mod parts;
+pub mod received;
 pub mod request;
 pub mod stamp;

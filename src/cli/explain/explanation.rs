@@ -247,8 +247,9 @@ impl<'s> Explainer<'s, '_> {
             &self.settings.proxy.namespace,
             &self.settings.store.hash_key,
         );
+        let received = crate::cli::derive_id::receive(self.settings, request.headers.clone());
         let identified =
-            IdentifiedRequest::new(policy, headers, &key, &caller, namespace, hash_key);
+            IdentifiedRequest::new(policy, &received, &body, &key, &caller, namespace, hash_key);
         self.add_protection();
 
         if let Some(auth) = &policy.scope.forward_auth

@@ -248,7 +248,8 @@ impl RecordSelector {
             .map_err(|error| describe_caller_error(&error, &policy.scope))?;
 
         let (namespace, hash_key) = (&settings.proxy.namespace, &settings.store.hash_key);
-        Ok(IdentifiedRequest::new(policy, headers, &key, &caller, namespace, hash_key).id)
+        let received = derive_id::receive(settings, headers.clone());
+        Ok(IdentifiedRequest::new(policy, &received, &body, &key, &caller, namespace, hash_key).id)
     }
 
     /// Combines the values of `--key` and, with `key.per_path`, the path, as `route` does.

@@ -4,20 +4,17 @@
 use http::{HeaderName, header};
 use oncegate_core::idempotency::{
     FieldSource, Policy, ProbePlan,
-    identity::header_names::selects_operation,
+    identity::{header_names::selects_operation, received::is_set_by_proxies},
     message::{BodyField, request::is_same_name},
     policy::{BodyHeader, KeyRules, Mode, ScopeSource, Uniqueness, probe_plan::Placeholder},
     protocol::cancel::CANCEL_HEADER,
 };
 
 use super::Credentials;
-use crate::{
-    config::{
-        file::Rules,
-        sink::Sink,
-        value::{FromText, Located, ParseError, later_span},
-    },
-    upstream::headers::is_set_by_proxies,
+use crate::config::{
+    file::Rules,
+    sink::Sink,
+    value::{FromText, Located, ParseError, later_span},
 };
 
 /// Returns the valid entries of `caller_headers.from_body`, sorted by name.

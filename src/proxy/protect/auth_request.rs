@@ -13,6 +13,7 @@ use oncegate_core::{
             caller,
             echo::Echo,
             header_names::{Kind, Name},
+            received::is_forwarding,
         },
         message::request::filter_headers,
         policy::{AuthorizeRequest, Mode},
@@ -38,7 +39,7 @@ use crate::{
     },
     runtime::shutdown::Phase,
     telemetry::LogLimiter,
-    upstream::{Destination, RequestBody, UpstreamBody, headers},
+    upstream::{Destination, RequestBody, UpstreamBody},
 };
 
 /// How much of an unused body is read and discarded so that the connection can be reused.
@@ -209,7 +210,7 @@ pub(super) fn build(
     let head = with_credentials(&inbound.parts, caller_headers, policy, endpoint)
         .ok_or_else(cannot_forward)?;
     inbound
-        .rewrite_for_upstream(proxy, config, head, headers::RequestKind::Protected)
+        .rewrite_own_request(proxy, config, head)
         .map_err(|_| cannot_forward())
 }
 
@@ -253,7 +254,7 @@ fn carried_headers(policy: &Policy, caller_headers: &HeaderMap) -> HeaderMap {
             || credentials.contains_key(name)
             || Name::new(name).is(Kind::Client)
             || Name::new(name).is(Kind::Tool)
-            || headers::is_forwarding(name)
+            || is_forwarding(name)
     };
     filter_headers(caller_headers, is_included)
 }

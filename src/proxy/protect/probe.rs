@@ -31,7 +31,7 @@ use std::sync::Arc;
 use http::{HeaderMap, request::Parts};
 use oncegate_core::{
     idempotency::{
-        Overload, ProbePlan, Record, StoredResponse,
+        Overload, PeerKind, ProbePlan, ReceivedRequest, Record, StoredResponse,
         probe::{control::Control, verdict::InconclusiveReason},
         protocol::acquire::{Event, ProbeOutcome},
         record::FirstAttempt,
@@ -48,7 +48,7 @@ use crate::{
     runtime::{boot_time::BootTime, memory_budget::MemoryBudget, shutdown::Phase},
     upstream::{
         self, Destination, Upstream, UpstreamPermit, WaitState,
-        headers::{self, ClientHop, PeerKind, RequestKind},
+        headers::{self, ClientHop, RequestKind},
     },
 };
 
@@ -303,11 +303,7 @@ async fn run_for_client(
     permit: Option<&UpstreamPermit>,
     wait: &WaitState,
 ) -> Probed {
-    let rewrite = &|head| {
-        inbound
-            .rewrite_for_upstream(proxy, config, head, RequestKind::Protected)
-            .ok()
-    };
+    let rewrite = &|head| inbound.rewrite_own_request(proxy, config, head).ok();
     let upstream = config.probe_upstream(route);
     let requester = Requester {
         upstream,
@@ -356,7 +352,7 @@ pub(crate) async fn run_for_operator(
     let pseudonym = random_pseudonym();
     let hop = ClientHop {
         peer: None,
-        kind: PeerKind::Trusted,
+        received: &ReceivedRequest::of_headers(HeaderMap::new(), PeerKind::Trusted, &[]),
         scheme: "http",
         authority,
         pseudonym: &pseudonym,

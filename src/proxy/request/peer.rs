@@ -1,82 +1,13 @@
-//! Decides how far the other end of a connection is trusted, and takes from its request the headers
-//! that oncegate must not believe.
+//! Decides how far the other end of a connection is trusted.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use http::{HeaderMap, HeaderName};
-use oncegate_core::idempotency::{
-    identity::caller::{PeerTrust, strip_untrusted_headers},
-    message::request::{filter_headers, remove_headers},
-};
+use oncegate_core::idempotency::{PeerKind, ReceivedRequest, identity::received::needs_trust};
 
 use crate::{
     proxy::{ConfigSnapshot, Settings},
-    upstream::headers::{self, PeerKind, Placeholder},
+    upstream::headers::Placeholder,
 };
-
-/// The peer of one request.
-pub(super) struct Peer {
-    /// `None` on a Unix socket.
-    pub(super) address: Option<IpAddr>,
-    pub(super) kind: PeerKind,
-    /// Set if the peer seems to be a proxy that is missing from `server.trusted_proxies`.
-    pub(super) placeholder: Option<Placeholder>,
-    /// A local peer's `Forwarded` and `X-Forwarded-Host`, which the upstream gets.
-    pub(super) local_hosts: Option<HeaderMap>,
-}
-
-impl Peer {
-    /// Removes from `headers` what only a trusted peer may tell oncegate. If that may include a
-    /// forwarding header, `before_removal` sees the headers first.
-    pub(super) fn inspect(
-        config: &ConfigSnapshot,
-        address: Option<IpAddr>,
-        headers: &mut HeaderMap,
-        before_removal: impl FnOnce(&HeaderMap),
-    ) -> Self {
-        let mut peer = Self {
-            address,
-            kind: kind_of(&config.settings, address),
-            placeholder: None,
-            local_hosts: None,
-        };
-
-        if peer.kind != PeerKind::Trusted
-            && let Some(address) = address
-            && let Some(header) = headers.keys().find(|name| needs_trust(name))
-        {
-            before_removal(headers);
-            if peer.kind == PeerKind::Untrusted {
-                warn_about_untrusted_peer(config, address, header);
-                peer.placeholder = Placeholder::for_untrusted(address, headers);
-            } else if headers.keys().any(names_host) {
-                peer.local_hosts = Some(filter_headers(headers, names_host));
-            }
-
-            // The caller tag must not cover a host that the upstream is not told. A lookup or a
-            // probe would ask one tenant, and its answer would be applied to the record of another.
-            // A local peer's hosts are removed too, so that its caller tags match older records.
-            remove_headers(headers, names_host);
-        }
-
-        // A `trusted-header:NAME` identifies the caller, so only a trusted proxy may set it. This
-        // applies on every route, because the upstream may trust it too.
-        let trusted_headers = &config.settings.trusted_headers;
-        if !trusted_headers.is_empty() {
-            let trust = match peer.kind {
-                PeerKind::Trusted => PeerTrust::Trusted,
-                PeerKind::Local | PeerKind::Untrusted => PeerTrust::Untrusted,
-            };
-            strip_untrusted_headers(headers, trusted_headers, trust);
-        }
-        peer
-    }
-
-    /// Returns the address of a peer that gets the placeholder.
-    pub(super) fn untrusted_proxy(&self) -> Option<IpAddr> {
-        self.placeholder.and(self.address)
-    }
-}
 
 impl Settings {
     /// Returns whether the peer is in `server.trusted_proxies`. Unix socket peers, which have no
@@ -97,7 +28,7 @@ impl Settings {
     }
 }
 
-fn kind_of(settings: &Settings, peer: Option<IpAddr>) -> PeerKind {
+pub(super) fn kind_of(settings: &Settings, peer: Option<IpAddr>) -> PeerKind {
     if settings.trusts(peer) {
         return PeerKind::Trusted;
     }
@@ -110,26 +41,28 @@ fn kind_of(settings: &Settings, peer: Option<IpAddr>) -> PeerKind {
     }
 }
 
-/// Returns whether `name` is a forwarding header that some peers may set. A name with underscores,
-/// such as `X_Forwarded_For`, is dropped from every peer, so trust would not help.
-fn needs_trust(name: &HeaderName) -> bool {
-    headers::is_forwarding(name) && !name.as_str().contains('_')
-}
+/// Returns the placeholder for the clients of a proxy whose forwarding headers are dropped. Warns
+/// about that once, because the upstream then cannot tell those clients apart.
+pub(super) fn placeholder_for(
+    config: &ConfigSnapshot,
+    peer: IpAddr,
+    received: &ReceivedRequest,
+) -> Option<Placeholder> {
+    let sent = received.sent_by_unlisted_proxy()?;
+    match received.peer {
+        PeerKind::Untrusted => {}
+        PeerKind::Trusted | PeerKind::Local => return None,
+    }
 
-fn names_host(name: &HeaderName) -> bool {
-    matches!(name.as_str(), "forwarded" | "x-forwarded-host")
-}
-
-/// Warns once that an untrusted peer's forwarding header, such as `X-Forwarded-For`, is dropped.
-/// If the peer is a load balancer, the upstream then cannot tell its clients apart.
-fn warn_about_untrusted_peer(config: &ConfigSnapshot, peer: IpAddr, header: &HeaderName) {
     config.untrusted_peer_warning.call_once(|| {
+        let header = sent.keys().find(|name| needs_trust(name));
         let line = config.settings.trusted_proxies_with([peer]);
         tracing::warn!(
-            %peer, %header,
+            %peer, header = header.map(tracing::field::display),
             "dropped a forwarding header from an untrusted peer; only if this peer is your load \
              balancer, set `{line}` in [server] (or --trusted-proxies, or \
              ONCEGATE_TRUSTED_PROXIES)"
         );
     });
+    Placeholder::for_untrusted(peer, sent)
 }

@@ -77,12 +77,12 @@ impl Observer {
             Err(no_claim) => return self.record_unclaimed(no_claim, forwarded).await,
         };
 
-        let key = &parsed.key;
-        let headers = parsed.credentials.headers(&self.inbound.parts.headers);
-        let namespace = shadow::namespace(&self.config.settings.namespace);
-        let (policy, hash_key) = (&self.route.policy, &self.proxy.hash_key);
-        let request = IdentifiedRequest::new(policy, headers, key, &caller, &namespace, hash_key)
-            .with_local_hosts(self.inbound.local_hosts());
+        let (key, body) = (&parsed.key, &parsed.credentials);
+        let (policy, received) = (&self.route.policy, &self.inbound);
+        let namespace = &shadow::namespace(&self.config.settings.namespace);
+        let hash_key = &self.proxy.hash_key;
+        let request =
+            IdentifiedRequest::new(policy, received, body, key, &caller, namespace, hash_key);
         let mut claim = self.new_claim(request, parsed.fingerprint, upload_time);
 
         let observations = self.config.observations(&self.route);

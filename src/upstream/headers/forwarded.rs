@@ -1,7 +1,4 @@
 //! Builds the `CDN-Loop`, `Forwarded` and `X-Forwarded-*` request headers.
-//!
-//! [`PeerKind`] says whose forwarding headers are removed. Spellings with underscores always are,
-//! because some servers treat them as the real headers.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -9,11 +6,9 @@ use http::{
     HeaderMap, HeaderName, HeaderValue,
     header::{self, Entry},
 };
-use oncegate_core::idempotency::message::request::is_same_name;
+use oncegate_core::idempotency::PeerKind;
 
-use super::{
-    ClientHop, PeerKind, RewriteError, entry, header_value, join_lines, list, list_members,
-};
+use super::{ClientHop, RewriteError, entry, header_value, join_lines, list, list_members};
 use crate::upstream::{HostPolicy, Settings};
 
 pub(crate) const CDN_LOOP: &str = "cdn-loop";
@@ -46,38 +41,6 @@ impl Pseudonym {
     }
 }
 
-/// Returns whether `name` is `Forwarded`, `X-Forwarded*` or `X-Real-IP`, treating underscores as
-/// hyphens.
-pub(crate) fn is_forwarding(name: &HeaderName) -> bool {
-    const PREFIX: &str = "x-forwarded";
-
-    // This runs for every header of every request, and the first letter rules out most of them.
-    let name = name.as_str();
-    if name.as_bytes().first() != Some(&b'x') {
-        return name == "forwarded";
-    }
-
-    let has_prefix = name
-        .get(..PREFIX.len())
-        .is_some_and(|start| is_same_name(start, PREFIX));
-    has_prefix || is_same_name(name, "x-real-ip")
-}
-
-/// Returns whether `name` is a forwarding header that the peer of `hop` may not set.
-pub(super) fn is_spoofed(name: &HeaderName, hop: &ClientHop<'_>) -> bool {
-    is_forwarding(name) && (hop.kind == PeerKind::Untrusted || name.as_str().contains('_'))
-}
-
-/// Returns whether `name` is a forwarding header, or a name for the client's address such as
-/// `X-Client-IP`.
-///
-/// Such a header is kept even if `Connection` lists it. HAProxy passes on a client's `Connection`,
-/// so the client could otherwise remove the address that HAProxy has added, and look local to the
-/// upstream. Keeping it gives an untrusted peer nothing, because [`is_spoofed`] still applies.
-pub(crate) fn is_set_by_proxies(name: &HeaderName) -> bool {
-    is_forwarding(name) || name.as_str().ends_with("-ip")
-}
-
 /// Adds this hop to `CDN-Loop`, and to the forwarding headers that [`Settings::forwarded`] requires.
 /// The values that are still present are preserved.
 pub(super) fn add_hop(
@@ -88,7 +51,7 @@ pub(super) fn add_hop(
     let cdn_loop = const { HeaderName::from_static(CDN_LOOP) };
     append_member(headers, cdn_loop, hop.pseudonym.member.clone())?;
 
-    match hop.kind {
+    match hop.received.peer {
         PeerKind::Local => return add_lost_values(headers, hop, settings),
         PeerKind::Trusted | PeerKind::Untrusted => {}
     }

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use http::{Request, Response};
+use oncegate_core::idempotency::PeerKind;
 
 use super::*;
 use crate::upstream::{
@@ -93,7 +94,7 @@ impl Case {
 
         let hop = ClientHop {
             peer: self.peer.map(|peer| peer.parse().unwrap()),
-            kind: self.peer_kind,
+            received: &ReceivedRequest::new(head.clone(), self.peer_kind, &[]),
             scheme: "http",
             authority: self.authority,
             pseudonym: &Pseudonym::new("proxy"),

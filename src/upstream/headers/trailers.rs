@@ -8,13 +8,11 @@ use std::sync::Arc;
 
 use http::{Extensions, HeaderMap, HeaderName, request};
 use oncegate_core::idempotency::{
-    identity::header_names::selects_operation,
+    identity::{
+        header_names::selects_operation,
+        received::{FRAMING, NominatedHeaders, is_forwarding, is_hop_by_hop, is_never_forwarded},
+    },
     message::request::{filter_headers, is_same_name},
-};
-
-use super::{
-    FRAMING, NominatedHeaders, forwarded, is_hop_by_hop, is_one_of, is_record_id,
-    may_set_body_length,
 };
 
 /// Some upstreams merge trailers into the headers. These names would then override headers that the
@@ -89,11 +87,10 @@ impl TrailerFilter {
 
     fn allows_in_request(&self, name: &HeaderName) -> bool {
         let is_forbidden = self.is_forbidden_in_any_message(name)
-            || is_one_of(name, &FORBIDDEN_REQUEST_TRAILERS)
+            || FORBIDDEN_REQUEST_TRAILERS.contains(&name.as_str())
             || self.is_configured(name)
-            || forwarded::is_forwarding(name)
-            || is_record_id(name)
-            || may_set_body_length(name)
+            || is_forwarding(name)
+            || is_never_forwarded(name)
             // Method overrides and names such as `SOAPAction` choose the operation. As headers they
             // are part of the fingerprint, which a trailer would bypass.
             || selects_operation(name.as_str());
@@ -101,11 +98,12 @@ impl TrailerFilter {
     }
 
     fn allows_in_response(&self, name: &HeaderName) -> bool {
-        !self.is_forbidden_in_any_message(name) && !is_one_of(name, &FORBIDDEN_RESPONSE_TRAILERS)
+        !self.is_forbidden_in_any_message(name)
+            && !FORBIDDEN_RESPONSE_TRAILERS.contains(&name.as_str())
     }
 
     fn is_forbidden_in_any_message(&self, name: &HeaderName) -> bool {
-        is_hop_by_hop(name) || self.nominated.contains(name) || is_one_of(name, &FRAMING)
+        is_hop_by_hop(name) || self.nominated.contains(name) || FRAMING.contains(&name.as_str())
     }
 
     fn is_configured(&self, name: &HeaderName) -> bool {

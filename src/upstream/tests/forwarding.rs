@@ -4,12 +4,13 @@ use std::{convert::Infallible, sync::Arc};
 
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
+use oncegate_core::idempotency::{PeerKind, ReceivedRequest};
 use tokio::io::DuplexStream;
 
 use super::*;
 use crate::{
     BoxError,
-    upstream::headers::{ClientHop, PeerKind, Pseudonym, RequestKind, rewrite_request},
+    upstream::headers::{ClientHop, Pseudonym, RequestKind, rewrite_request},
 };
 
 const STREAMED: RequestKind = RequestKind::Streamed { upgrade: false };
@@ -31,7 +32,7 @@ async fn forward(
     };
     let hop = ClientHop {
         peer: Some("192.0.2.1".parse().unwrap()),
-        kind: PeerKind::Untrusted,
+        received: &ReceivedRequest::of_headers(request.headers().clone(), PeerKind::Untrusted, &[]),
         scheme: "http",
         authority: &authority,
         pseudonym: &Pseudonym::new("proxy"),

@@ -25,7 +25,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method};
 use libfuzzer_sys::{fuzz_mutator, fuzz_target, fuzzer_mutate};
 use oncegate_core::{
     idempotency::{
-        Admission, Caller, ClaimRequest, Fingerprint, HashKey, IdentifiedRequest, Policy, RequestHead, RouteName,
+        Admission, Caller, ClaimRequest, Fingerprint, HashKey, IdentifiedRequest, PeerKind, Policy, ReceivedRequest, RequestHead, RouteName,
         WallMillis,
         identity::caller::{BodyCredentials, VerifiedIdentity},
         message::JsonPointer,
@@ -248,8 +248,12 @@ impl Request {
         let unverified = VerifiedIdentity::default();
         if let Ok(caller) = Caller::identify(&policy.scope, head.headers, head.query(), BodyCredentials::NONE, &unverified)
         {
-            let request = IdentifiedRequest::new(policy, head.headers, &key, &caller, "fuzz", &HashKey::PLAIN);
-            black_box(ClaimRequest::new(request, fingerprint, routed.route.name.clone(), WallMillis(0)));
+            for peer in [PeerKind::Trusted, PeerKind::Local, PeerKind::Untrusted] {
+                let received = ReceivedRequest::of_headers(self.headers.clone(), peer, &[]);
+                let body = BodyCredentials::NONE;
+                let request = IdentifiedRequest::new(policy, &received, body, &key, &caller, "fuzz", &HashKey::PLAIN);
+                black_box(ClaimRequest::new(request, fingerprint, routed.route.name.clone(), WallMillis(0)));
+            }
         }
     }
 }

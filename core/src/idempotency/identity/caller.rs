@@ -23,7 +23,6 @@ mod proof;
 mod role;
 mod sharing;
 pub mod signed;
-mod trusted_headers;
 mod verified;
 
 use std::{fmt, str::FromStr};
@@ -38,7 +37,6 @@ pub use self::{
     outgoing::{credential_headers, with_query_credentials},
     proof::Proof,
     role::compared_headers,
-    trusted_headers::{PeerTrust, strip_untrusted_headers},
     verified::{ClaimValue, ClientCertificate, UpstreamIdentity, VerifiedIdentity, VerifiedToken},
 };
 use self::{

@@ -12,7 +12,7 @@ use super::{
     header_values::session_cookies,
     request::IdentifiedRequest,
 };
-use crate::idempotency::{message::request::connection_lists, policy::ScopeSource};
+use crate::idempotency::policy::ScopeSource;
 
 /// A hash that a header can enter. A retry is compared with its record in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,8 +94,8 @@ impl IdentifiedRequest<'_> {
         hashes.extend(self.sender_hash(name, role, &kinds, &hashes));
 
         // The upstream never gets a hop-by-hop header (RFC 9110 §7.6.1).
-        let is_hop_by_hop = hashes.len() > without_other_headers
-            && connection_lists(self.headers, |listed| listed == name.as_str());
+        let is_hop_by_hop =
+            hashes.len() > without_other_headers && self.received.nominated.contains(name);
         if is_hop_by_hop {
             hashes.truncate(without_other_headers);
         }

@@ -153,7 +153,9 @@ mod tests {
 
     use super::*;
     use crate::idempotency::identity::caller::BodyCredentials;
-    use crate::idempotency::{Caller, IdempotencyKey, policy::ScopeRules, samples};
+    use crate::idempotency::{
+        Caller, IdempotencyKey, PeerKind, ReceivedRequest, policy::ScopeRules, samples,
+    };
 
     /// Returns the checksums of a request in which each of the headers `names` has `value`.
     fn checksums(names: &[&str], value: &str) -> Vec<String> {
@@ -178,8 +180,17 @@ mod tests {
             caller.unwrap(),
             IdempotencyKey::parse(b"k", &policy.key).unwrap(),
         );
+        let received = ReceivedRequest::of_headers(headers.clone(), PeerKind::Trusted, &[]);
         let parts = ComparedParts {
-            request: IdentifiedRequest::new(&policy, &headers, &key, &caller, "", &HashKey::PLAIN),
+            request: IdentifiedRequest::new(
+                &policy,
+                &received,
+                BodyCredentials::NONE,
+                &key,
+                &caller,
+                "",
+                &HashKey::PLAIN,
+            ),
             head: RequestHead {
                 method: &Method::POST,
                 authority: "api.test",

@@ -5,14 +5,15 @@ use std::array;
 use http::{HeaderMap, HeaderName, header};
 
 use super::{
-    caller::{Caller, CallerTag, RecordId, Sharing},
+    caller::{BodyCredentials, Caller, CallerTag, RecordId, Sharing},
     coverage::Hash,
     digest::Digest,
-    header_names::{Kind, Name, digest_of_lists, is_common},
+    header_names::{Kind, Name, digest_of_lists, is_common, names_host},
     header_values::{certificate_identity, compared_values, original_path, session_cookies},
     key::IdempotencyKey,
     keyring::HashKey,
     other_headers::{DOMAIN, HeaderHash, OtherHeaders},
+    received::ReceivedRequest,
 };
 use crate::idempotency::{message::request::trim_ows, policy::Policy};
 
@@ -33,8 +34,7 @@ pub struct IdentifiedRequest<'a> {
     /// The ID of its record.
     pub id: RecordId,
     pub(crate) hash_key: &'a HashKey,
-    /// See [`Self::with_local_hosts`].
-    pub(super) local_hosts: Option<&'a HeaderMap>,
+    pub(super) received: &'a ReceivedRequest,
     /// Who else could have that record.
     pub(super) sharing: Sharing,
     /// Whether another guest could, also where `sharing` does not show that.
@@ -51,7 +51,8 @@ impl<'a> IdentifiedRequest<'a> {
     /// Derives the record ID. `hash_key` is `store.hash_key`.
     pub fn new(
         policy: &'a Policy,
-        headers: &'a HeaderMap,
+        received: &'a ReceivedRequest,
+        body: &'a BodyCredentials,
         key: &'a IdempotencyKey,
         caller: &'a Caller,
         namespace: &str,
@@ -67,25 +68,14 @@ impl<'a> IdentifiedRequest<'a> {
 
         Self {
             policy,
-            headers,
+            headers: body.headers(&received.parts.headers),
             key,
             caller,
             id: RecordId::derive(namespace, caller, key).keyed(hash_key),
             hash_key,
-            local_hosts: None,
+            received,
             sharing,
             is_guest,
-        }
-    }
-
-    /// Adds the `Forwarded` and `X-Forwarded-Host` of an untrusted peer on the same host. The
-    /// upstream gets them, and may choose a tenant by them. Older instances drop them, so they are
-    /// kept apart from `headers`, and enter only the sender hash.
-    #[must_use]
-    pub fn with_local_hosts(self, local_hosts: Option<&'a HeaderMap>) -> Self {
-        Self {
-            local_hosts,
-            ..self
         }
     }
 
@@ -110,12 +100,7 @@ impl<'a> IdentifiedRequest<'a> {
             let hashes = self.coverage(name).unwrap_or_default();
             entries.extend(hashes.into_iter().map(|hash| (name, hash)));
         }
-        if let Some(hosts) = self.local_hosts {
-            let names = hosts
-                .keys()
-                .filter(|name| self.compares_local_host(hosts, name));
-            entries.extend(names.map(|name| (name, Hash::Sender)));
-        }
+        entries.extend(self.compared_local_hosts().map(|name| (name, Hash::Sender)));
         entries.sort_unstable_by_key(|(name, _)| name.as_str());
         Selection {
             request: self,
@@ -131,8 +116,10 @@ impl<'a> IdentifiedRequest<'a> {
         let values: Vec<&[u8]> = match name.as_str() {
             "cookie" if hash == Hash::Sender => self.sender_cookies().concat(),
             "cookie" => session_cookies(self.headers).concat(),
-            "forwarded" | "x-forwarded-host" if let Some(hosts) = self.local_hosts => {
-                compared_values(&self.policy.scope, hosts, name)
+            _ if names_host(name)
+                && let Some(sent) = self.received.sent_by_unlisted_proxy() =>
+            {
+                compared_values(&self.policy.scope, sent, name)
             }
             "x-forwarded-client-cert" => lines.flat_map(certificate_identity).collect(),
             _ if Name::new(name).is(Kind::OriginalPath) => lines.map(original_path).collect(),

@@ -61,6 +61,20 @@ pub fn single_header(
     at_most_one(headers.get_all(name).iter())
 }
 
+/// Returns the trimmed, non-empty members of a comma-separated header value (RFC 9110 §5.6.1).
+pub fn list_members(value: &HeaderValue) -> impl Iterator<Item = &[u8]> {
+    value
+        .as_bytes()
+        .split(|byte| *byte == b',')
+        .map(trim_ows)
+        .filter(|member| !member.is_empty())
+}
+
+/// Returns the members of all lines of the header `name`.
+pub fn list(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &[u8]> {
+    headers.get_all(name).into_iter().flat_map(list_members)
+}
+
 /// Returns what precedes a value's parameters, such as `text/xml` in `text/xml; charset=utf-8`.
 pub fn without_parameters(value: &[u8]) -> &[u8] {
     let first_piece = value.split(|&byte| byte == b';').next();
@@ -172,12 +186,7 @@ pub(crate) fn unquote(value: &[u8]) -> Option<Vec<u8>> {
 }
 
 pub(crate) fn has_content_encoding(headers: &HeaderMap) -> bool {
-    headers
-        .get_all(header::CONTENT_ENCODING)
-        .iter()
-        .flat_map(|line| line.as_bytes().split(|&byte| byte == b','))
-        .map(trim_ows)
-        .any(|coding| !coding.is_empty() && !coding.eq_ignore_ascii_case(b"identity"))
+    list(headers, header::CONTENT_ENCODING).any(|coding| !coding.eq_ignore_ascii_case(b"identity"))
 }
 
 /// Lowercases `authority` and removes an empty port or a default HTTP or HTTPS port.
@@ -225,15 +234,8 @@ pub fn is_grpc(headers: &HeaderMap) -> bool {
 ///
 /// The value is split as bytes, so that a non-ASCII byte cannot hide the other names.
 pub fn connection_lists(headers: &HeaderMap, predicate: impl Fn(&str) -> bool) -> bool {
-    for line in headers.get_all(header::CONNECTION) {
-        for item in line.as_bytes().split(|&byte| byte == b',') {
-            let name = String::from_utf8_lossy(item.trim_ascii()).to_ascii_lowercase();
-            if predicate(&name) {
-                return true;
-            }
-        }
-    }
-    false
+    list(headers, header::CONNECTION)
+        .any(|member| predicate(&String::from_utf8_lossy(member).to_ascii_lowercase()))
 }
 
 /// Like [`connection_lists`], but also returns `true` if `Connection` is too long to be searched.

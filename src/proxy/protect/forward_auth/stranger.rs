@@ -4,7 +4,7 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderName, Request, StatusCode, header, response};
 use http_body_util::{BodyExt, Limited};
 use oncegate_core::idempotency::{
-    FieldSource,
+    FieldSource, PeerKind, ReceivedRequest,
     policy::{ForwardAuth, Policy, probe_plan::Placeholder},
 };
 use tokio::time::timeout;
@@ -21,7 +21,7 @@ use crate::{
     },
     upstream::{
         self, CheckAnswer, Destination, LastAddress, Upstream,
-        headers::{ClientHop, PeerKind, RequestKind, rewrite_request},
+        headers::{ClientHop, RequestKind, rewrite_request},
     },
 };
 
@@ -75,7 +75,7 @@ pub(crate) async fn look_up_stranger(
 
     let hop = ClientHop {
         peer: None,
-        kind: PeerKind::Untrusted,
+        received: &ReceivedRequest::new(head.clone(), PeerKind::Untrusted, &[]),
         // A redirect to HTTPS would hide the answer.
         scheme: "https",
         authority,

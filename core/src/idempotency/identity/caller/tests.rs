@@ -12,7 +12,7 @@ use super::{
     with_query_credentials,
 };
 use crate::idempotency::{
-    HashKey, IdempotencyKey, IdentifiedRequest, Policy,
+    HashKey, IdempotencyKey, IdentifiedRequest, PeerKind, Policy, ReceivedRequest,
     policy::{Anonymous, KeyRules, KeySource, ScopeRules, ScopeSource, Uniqueness},
     samples,
 };
@@ -91,7 +91,10 @@ fn stored_tag(
     caller: &Caller,
 ) -> CallerTag {
     let policy = policy(rules);
-    let request = IdentifiedRequest::new(&policy, headers, key, caller, "", &HashKey::PLAIN);
+    let received = ReceivedRequest::of_headers(headers.clone(), PeerKind::Trusted, &[]);
+    let body = BodyCredentials::NONE;
+    let request =
+        IdentifiedRequest::new(&policy, &received, body, key, caller, "", &HashKey::PLAIN);
     request.select().caller_tag()
 }
 

@@ -2,7 +2,7 @@
 //! has. It is separate, because an older instance computes the other hashes without these headers,
 //! and would then refuse an identical retry.
 
-use http::{HeaderMap, HeaderName, header};
+use http::{HeaderName, header};
 
 use super::Hash;
 use crate::idempotency::identity::{
@@ -58,12 +58,15 @@ impl<'a> IdentifiedRequest<'a> {
         is_for_testing.then_some(Hash::TestMode)
     }
 
-    /// Returns whether the sender hash covers `name`, one of the request's local `hosts`. It does
-    /// wherever the caller tag covers the host of a trusted peer, so also for a webhook.
-    pub(crate) fn compares_local_host(&self, hosts: &HeaderMap, name: &HeaderName) -> bool {
+    /// Returns the local peer's hosts that the sender hash covers. It does wherever the caller tag
+    /// covers the host of a trusted peer, so also for a webhook.
+    pub(crate) fn compared_local_hosts(&self) -> impl Iterator<Item = &'a HeaderName> {
         let scope = &self.policy.scope;
-        !scope.caller_headers.exclude.contains(name)
-            && !compared_values(scope, hosts, name).is_empty()
+        self.received.local_hosts().filter_map(|(name, sent)| {
+            let is_compared = !scope.caller_headers.exclude.contains(name)
+                && !compared_values(scope, sent, name).is_empty();
+            is_compared.then_some(name)
+        })
     }
 
     /// Returns the name and value of each cookie that the sender hash covers, sorted.

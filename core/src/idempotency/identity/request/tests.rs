@@ -2,9 +2,9 @@ mod sender;
 
 use super::*;
 use crate::idempotency::{
-    StoreKey,
+    PeerKind, StoreKey,
     identity::{
-        caller::{BodyCredentials, UpstreamIdentity, VerifiedIdentity},
+        caller::{UpstreamIdentity, VerifiedIdentity},
         coverage::Exemption,
         other_headers::Difference,
     },
@@ -23,6 +23,7 @@ struct Sender {
     key: IdempotencyKey,
     verified: VerifiedIdentity,
     hash_key: HashKey,
+    peer: PeerKind,
 }
 
 impl Sender {
@@ -33,6 +34,7 @@ impl Sender {
             policy,
             verified: VerifiedIdentity::default(),
             hash_key: HashKey::PLAIN,
+            peer: PeerKind::Trusted,
         }
     }
 
@@ -60,17 +62,21 @@ impl Sender {
             .chain(lines)
             .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()))
             .collect();
+        let received = ReceivedRequest::of_headers(headers, self.peer, &[]);
         let caller = Caller::identify(
             &self.policy.scope,
-            &headers,
+            &received.parts.headers,
             "",
             BodyCredentials::NONE,
             &self.verified,
         )
         .unwrap();
 
-        let (policy, key) = (&self.policy, &self.key);
-        read(IdentifiedRequest::new(policy, &headers, key, &caller, "", &self.hash_key).select())
+        let (policy, body, key) = (&self.policy, BodyCredentials::NONE, &self.key);
+        read(
+            IdentifiedRequest::new(policy, &received, body, key, &caller, "", &self.hash_key)
+                .select(),
+        )
     }
 
     fn hash(&self, lines: Headers<'_>) -> OtherHeaders {

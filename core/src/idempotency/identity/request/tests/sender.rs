@@ -194,19 +194,14 @@ fn original_path_is_compared_and_never_makes_another_operation() {
 
 #[test]
 fn host_or_prefix_in_the_hash_may_select_a_tenant() {
-    let selects_tenant = |sender: &Sender, lines: Headers<'_>, (name, value)| {
-        let hosts = HeaderMap::from_iter([(
-            HeaderName::from_static(name),
-            http::HeaderValue::from_static(value),
-        )]);
-        sender.select(lines, |selection| {
-            let request = selection.request.with_local_hosts(Some(&hosts));
-            request.select().may_select_tenant()
-        })
+    let selects_tenant = |sender: &Sender, lines: Headers<'_>, host: (&str, &str)| {
+        let lines = [lines, &[host]].concat();
+        sender.select(&lines, |selection| selection.may_select_tenant())
     };
     let (host, no_host) = (("x-forwarded-host", "a.test"), ("forwarded", "for=_a"));
 
-    let sender = Sender::with_key(UUID);
+    let mut sender = Sender::with_key(UUID);
+    sender.peer = PeerKind::Local;
     assert!(selects_tenant(&sender, &[], host));
     assert!(selects_tenant(
         &sender,
