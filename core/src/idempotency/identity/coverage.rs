@@ -93,16 +93,20 @@ impl IdentifiedRequest<'_> {
         hashes.extend(self.other_hashes(name, role, &kinds));
         hashes.extend(self.sender_hash(name, role, &kinds, &hashes));
 
-        // The upstream never gets a hop-by-hop header (RFC 9110 §7.6.1).
-        let is_hop_by_hop =
-            hashes.len() > without_other_headers && self.received.nominated.contains(name);
-        if is_hop_by_hop {
+        if hashes.len() > without_other_headers && self.received.nominated.contains(name) {
             hashes.truncate(without_other_headers);
+
+            // Older instances omit every listed header. In a hash of the operation, it would make
+            // an identical retry without a key execute again across an upgrade.
+            if self.received.reaches_upstream(name) {
+                hashes.push(Hash::Sender);
+            } else if hashes.is_empty() {
+                return Err(Exemption::HopByHop);
+            }
         }
 
         match role {
             _ if !hashes.is_empty() => Ok(hashes),
-            _ if is_hop_by_hop => Err(Exemption::HopByHop),
             Some(_) => Err(Exemption::NotNeededForCaller),
             None if self.key.is_request_hash() => Err(Exemption::Ignored),
             None => Err(Exemption::HasKey),

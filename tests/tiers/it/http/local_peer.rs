@@ -197,6 +197,43 @@ fn request_for_another_host_or_user_gets_no_replay() {
 }
 
 #[test]
+fn prefix_that_connection_lists_still_tells_shops_apart() {
+    for trusted_proxies in ["[]", "['127.0.0.1/32']"] {
+        let upstream = Upstream::payments();
+        let proxy = Proxy::builder(&upstream)
+            .set("server", &format!("trusted_proxies = {trusted_proxies}"))
+            .start();
+        let payment = Req::pay("k1").header("Connection", "X-Forwarded-Prefix");
+        let send = |shop| proxy.send(&payment.clone().header("X-Forwarded-Prefix", shop));
+
+        send("/a").assert_executed(201);
+        let received = forwarding_lines(&upstream.last_request());
+        assert!(received.contains(&"X-Forwarded-Prefix: /a".to_owned()));
+
+        send("/b").assert_problem(409, "caller-changed", "mismatch");
+        send("/a").assert_replayed(201);
+        assert_eq!(upstream.executions("k1"), 1);
+    }
+}
+
+#[test]
+fn connection_removes_nothing_from_a_probe() {
+    let upstream = Upstream::start(by_method(lose_response, not_found));
+    let proxy = with_probe(Proxy::builder(&upstream), "1h").start();
+    let payment = Req::pay("k1").header("Connection", "User-Agent");
+    let payment = payment.header("User-Agent", "shop");
+
+    proxy.send(&payment);
+    assert_eq!(upstream.last_request().header("user-agent"), None);
+
+    proxy.send(&payment);
+    let probe = upstream.last_request();
+    assert_eq!(probe.method, "GET");
+    assert_eq!(probe.header("user-agent"), Some("shop"));
+    assert_eq!(upstream.executions("k1"), 1);
+}
+
+#[test]
 fn request_for_another_host_cannot_probe_an_unknown_outcome() {
     let upstream = Upstream::start(by_method(lose_response, not_found));
     let proxy = with_probe(Proxy::builder(&upstream), "0s").start();
