@@ -1,18 +1,121 @@
-//! Reads the arguments from which `explain` and `keys` identify a caller.
+//! Identifies the request that the arguments of `explain` or `keys` describe.
 
 use std::path::Path;
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 use oncegate_core::idempotency::{
-    PeerKind, ReceivedRequest, identity::caller::ClientCertificate, message::request::trim_ows,
+    Caller, Fields, IdempotencyKey, IdentifiedRequest, Message, PeerKind, Policy, ReceivedRequest,
+    identity::caller::{
+        BodyCredentials, CallerError, ClientCertificate, UpstreamIdentity, VerifiedIdentity,
+    },
+    message::{BodyField, request::trim_ows},
 };
 
-use super::error::CliError;
-use crate::{config::Settings, tls};
+use super::{error::CliError, input};
+use crate::{app::ListenAddress, config::Settings, tls};
 
-/// Returns the request with `headers`, as it comes from a trusted peer.
-pub(super) fn receive(settings: &Settings, headers: HeaderMap) -> ReceivedRequest {
-    ReceivedRequest::of_headers(headers, PeerKind::Trusted, &settings.proxy.trusted_headers)
+/// The parts of a request that can identify its caller.
+pub(super) struct GivenRequest<'s> {
+    pub(super) settings: &'s Settings,
+    pub(super) received: ReceivedRequest,
+    pub(super) body: Vec<u8>,
+    query: String,
+    /// Despite the name of its type, nothing is verified.
+    credentials: VerifiedIdentity,
+}
+
+/// The caller of a [`GivenRequest`], and what has identified it.
+pub(super) struct Identity {
+    pub(super) key: IdempotencyKey,
+    pub(super) body: BodyCredentials,
+    pub(super) credentials: VerifiedIdentity,
+    pub(super) caller: Caller,
+}
+
+impl<'s> GivenRequest<'s> {
+    /// The last three arguments are `--data`, `--client-cert` and `--identity`. The peer is trusted
+    /// if any can be, and otherwise local.
+    pub(super) fn new(
+        settings: &'s Settings,
+        headers: HeaderMap,
+        query: &str,
+        data: Option<&str>,
+        client_cert: Option<&Path>,
+        identity: Option<&str>,
+    ) -> Result<Self, CliError> {
+        let proxy = &settings.proxy;
+        let peer = match proxy.listen {
+            ListenAddress::Tcp(_) if proxy.trusted_proxies.is_empty() => PeerKind::Local,
+            ListenAddress::Tcp(_) | ListenAddress::Unix(_) => PeerKind::Trusted,
+        };
+
+        Ok(Self {
+            settings,
+            received: ReceivedRequest::of_headers(headers, peer, &proxy.trusted_headers),
+            body: data.map(input::read_body).transpose()?.unwrap_or_default(),
+            query: query.to_owned(),
+            credentials: VerifiedIdentity {
+                token: None,
+                certificate: client_cert.map(read_certificate_name).transpose()?,
+                upstream: identity.map(UpstreamIdentity::new),
+            },
+        })
+    }
+
+    /// Identifies the caller. `authenticate` adds what the proxy would learn from a JWT or a
+    /// lookup, given the headers together with those that fields of the body stand for.
+    pub(super) fn identify<E: From<CallerError>>(
+        &self,
+        policy: &Policy,
+        key: &IdempotencyKey,
+        authenticate: impl FnOnce(&HeaderMap, &mut VerifiedIdentity) -> Result<(), E>,
+    ) -> Result<Identity, E> {
+        let (scope, headers, query) = (&policy.scope, &self.received.parts.headers, &*self.query);
+        let body = &self.body;
+        let sources = scope.body_fields().map(BodyField::source);
+        let fields = Fields::read(
+            &Message {
+                headers,
+                query,
+                body,
+            },
+            sources,
+        );
+        let body = BodyCredentials::read(scope, key, &fields).map_err(CallerError::from)?;
+
+        let mut credentials = self.credentials.clone();
+        authenticate(body.headers(headers), &mut credentials)?;
+
+        Ok(Identity {
+            caller: Caller::identify(scope, headers, query, &body, &credentials)?,
+            key: key.clone(),
+            body,
+            credentials,
+        })
+    }
+
+    pub(super) fn identified<'a>(
+        &'a self,
+        policy: &'a Policy,
+        identity: &'a Identity,
+    ) -> IdentifiedRequest<'a> {
+        let Identity {
+            key, body, caller, ..
+        } = identity;
+        let (namespace, hash_key) = (
+            &self.settings.proxy.namespace,
+            &self.settings.store.hash_key,
+        );
+        IdentifiedRequest::new(
+            policy,
+            &self.received,
+            body,
+            key,
+            caller,
+            namespace,
+            hash_key,
+        )
+    }
 }
 
 /// Parses `Name: value` arguments. An error identifies the argument by `label` and position,
@@ -37,17 +140,12 @@ fn parse_header(line: &str) -> Option<(HeaderName, HeaderValue)> {
     Some((name, value))
 }
 
-/// Returns the identity in the PEM file given with `--client-cert`, if any. Does not verify the
-/// certificate.
-pub(super) fn read_certificate_name(
-    file: Option<&Path>,
-) -> Result<Option<ClientCertificate>, CliError> {
-    let Some(file) = file else { return Ok(None) };
-
+/// Returns the identity in a PEM file, without verifying the certificate.
+fn read_certificate_name(file: &Path) -> Result<ClientCertificate, CliError> {
     let with_context =
         |reason: String| CliError::failed(format!("--client-cert {}: {reason}", file.display()));
     let pem = std::fs::read(file).map_err(|error| with_context(error.to_string()))?;
-    tls::identity(&pem).map(Some).map_err(with_context)
+    tls::identity(&pem).map_err(with_context)
 }
 
 #[cfg(test)]

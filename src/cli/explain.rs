@@ -1,6 +1,7 @@
 //! `oncegate explain`: shows how a request would be handled, without executing it or contacting the
 //! store.
 
+mod decision;
 mod explanation;
 mod other_headers;
 mod policy_summary;
@@ -8,18 +9,16 @@ mod request;
 
 use std::path::PathBuf;
 
-use oncegate_core::idempotency::{
-    CancelHeader, RequestHead, WallMillis,
-    identity::caller::{UpstreamIdentity, VerifiedIdentity},
-    probe::verdict,
-};
+use oncegate_core::idempotency::{RequestHead, WallMillis, probe::verdict};
 
-use self::{explanation::Protected, request::ExplainRequest};
-use super::{Exit, blocking::block_on, config_lookup, derive_id, error::CliError, output};
-use crate::{
-    app::{sample_probe::SampleProbe, unsafe_text::printable},
-    config::Settings,
+use self::{
+    decision::{Decision, Outcome},
+    request::ExplainRequest,
 };
+use super::{
+    Exit, blocking::block_on, config_lookup, derive_id::Identity, error::CliError, output,
+};
+use crate::app::{sample_probe::SampleProbe, unsafe_text::printable};
 
 /// Show how oncegate would handle a request
 ///
@@ -28,9 +27,9 @@ use crate::{
 /// request or print credentials. Only --probe can print the key. A JWT is not verified if jwt.jwks
 /// is a URL.
 ///
-/// Assumes that the request line and headers are valid HTTP. For example, the proxy refuses a
-/// request with two Host headers, even if this command calls it protected.
-#[derive(Debug, clap::Args)]
+/// Assumes that the peer is trusted, or local if none can be, and that the request is valid HTTP.
+/// For example, the proxy refuses two Host headers, even if this command calls them protected.
+#[derive(Debug, Default, clap::Args)]
 pub(super) struct Args {
     /// Configuration file [default: $ONCEGATE_CONFIG, ./oncegate.toml, then
     /// /etc/oncegate/oncegate.toml]
@@ -88,61 +87,43 @@ fn parse_time(text: &str) -> Result<WallMillis, &'static str> {
 }
 
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
-    let mut request = read_request(args)?;
     let loaded = config_lookup::load(args.config.as_deref(), "explain the request with")?;
+    let request = ExplainRequest::parse(args, &loaded.settings)?;
 
-    // The proxy removes other spellings of a trusted header even if it trusts the peer.
-    let proxy = &loaded.settings.proxy;
-    request.headers = derive_id::receive(&loaded.settings, request.headers)
-        .parts
-        .headers;
-    request.cancel = CancelHeader::take(&mut request.headers, &proxy.key_headers);
-
-    let explanation = explanation::explain(&loaded.settings, &request);
-    let explanation_exit =
-        output::print(&loaded.settings.routes.expansions.conceal(&explanation.text));
+    let (decision, outcome) = Decision::make(&request);
+    let explanation = explanation::describe(&decision, &outcome);
+    let explanation_exit = output::print(&loaded.settings.routes.expansions.conceal(&explanation));
     if !args.probe {
         return Ok(explanation_exit);
     }
 
-    let Some(protected) = explanation.protected else {
+    let Outcome::Protected(identity) = &outcome else {
         return Err(CliError::failed(
             "cannot probe: the request has no record ID; see the lines above",
         ));
     };
-    let probe_exit = send_probe(args, &loaded.settings, &request, &protected)?;
+    let probe_exit = send_probe(args, &decision, identity)?;
     Ok(explanation_exit.or(probe_exit))
 }
 
-fn read_request(args: &Args) -> Result<ExplainRequest, CliError> {
-    let credentials = VerifiedIdentity {
-        // A JWT is read later, from the request's headers.
-        token: None,
-        certificate: derive_id::read_certificate_name(args.client_cert.as_deref())?,
-        upstream: args.identity.as_deref().map(UpstreamIdentity::new),
-    };
+fn send_probe(args: &Args, decision: &Decision<'_>, identity: &Identity) -> Result<Exit, CliError> {
+    let (request, route) = (decision.request, decision.routed.route);
+    let (given, settings) = (&request.given, request.given.settings);
+    let identified = given.identified(&route.policy, identity);
 
-    let data = args.data.as_deref();
-    let mut request = ExplainRequest::parse(&args.method, &args.target, &args.headers, data)?;
-    request.credentials = credentials;
-    Ok(request)
-}
+    let mut headers = identified.headers.clone();
+    let added = given.received.add_local_hosts(&mut headers);
+    added.map_err(CliError::failed)?;
 
-fn send_probe(
-    args: &Args,
-    settings: &Settings,
-    request: &ExplainRequest,
-    protected: &Protected<'_>,
-) -> Result<Exit, CliError> {
     let probe = SampleProbe {
-        route: protected.route,
+        route,
         head: RequestHead {
-            headers: protected.body_credentials.headers(&request.headers),
+            headers: &headers,
             ..request.head()
         },
-        body: &request.body,
-        key: &protected.key,
-        record_id: protected.record_id,
+        body: &given.body,
+        key: identified.key,
+        record_id: identified.id,
         stamp: args.stamp.as_deref(),
         started_at: args.time,
     };

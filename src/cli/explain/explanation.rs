@@ -1,16 +1,11 @@
-//! Builds the output of `oncegate explain` by applying the proxy's checks in the proxy's order.
+//! Prints a [`Decision`] and its [`Outcome`].
 
-use http::HeaderMap;
 use oncegate_core::{
     idempotency::{
-        Admission, Caller, CancelHeader, ClaimRequest, FieldSource, Fingerprint, IdempotencyKey,
-        IdentifiedRequest, IdentityFailure, Intent, InvalidRequest, PassthroughReason, Policy,
-        RecordId, TokenRejection, WallMillis,
+        Admission, Caller, ClaimRequest, FieldSource, Fingerprint, IdempotencyKey,
+        IdentifiedRequest, Intent, InvalidRequest, PassthroughReason, PeerKind, Policy, Rejection,
+        TokenRejection, WallMillis,
         identity::{
-            caller::{
-                BodyCredentials, UpstreamIdentity, VerifiedIdentity, bearer_token,
-                credential_headers,
-            },
             coverage::Hash,
             echo::Echo,
             fingerprint::format_of,
@@ -23,21 +18,21 @@ use oncegate_core::{
         policy::{
             Anonymous, BodyFormat, BodyHeader, KeySource, OnStoreDown, ScopeRules, ScopeSource,
         },
-        protocol::rejection::Rejection,
         record::reference,
     },
     routes::{FailureCause, Route, Routed},
 };
 
 use super::{
+    decision::{Decision, Lookup, Outcome},
     other_headers,
     policy_summary::{self, key_source, key_sources, list},
     request::ExplainRequest,
 };
 use crate::{
     app::{ListenAddress, rejection_status, unsafe_text::printable},
-    config::{Settings, format_duration, format_size},
-    jwt::{self, JwksSource, KeySet, Trust},
+    cli::derive_id::{GivenRequest, Identity},
+    config::{format_duration, format_size},
     plural::pluralize,
 };
 
@@ -46,110 +41,77 @@ const CANCEL_NOTE: &str = "never forwarded; gets 410 cancelled where a retry wou
 const FORWARD_AUTH_CONDITION: &str = "the upstream accepts the credentials in the caller's lookup";
 const NO_CREDENTIAL_NOTE: &str = "identifies nobody, because the request has no credential; if the \
      upstream refuses it, as with 401, the client gets that instead of the result below";
+const INCOMPLETE_LOOKUP_NOTE: &str = "not sent, because a header in forward_auth.body has no value";
+const UNVERIFIED_NOTE: &str =
+    "the token was NOT verified: `explain` does not fetch keys from a jwt.jwks URL";
 const BYPASS_CONDITION: &str =
     "the store is reachable; otherwise store_down = \"bypass\" forwards the request unprotected";
 
-/// What `explain --probe` needs in order to send the route's probe for a protected request.
-pub(super) struct Protected<'s> {
-    pub(super) route: &'s Route,
-    pub(super) key: IdempotencyKey,
-    pub(super) record_id: RecordId,
-    pub(super) body_credentials: BodyCredentials,
-}
-
-pub(super) struct Explanation<'s> {
-    pub(super) text: String,
-    /// `None` if the output has ended early.
-    pub(super) protected: Option<Protected<'s>>,
-}
-
-/// Why the output ends without a record ID.
-enum EarlyEnd {
-    /// The proxy would reject the request.
-    Rejected(Rejection),
-    /// The proxy would forward the request unprotected, for this reason.
-    PassedThrough { reason: String },
-    /// The proxy would send a lookup to learn the caller's ID (`forward-auth`). `explain`
-    /// does not send it, and the user has not passed the ID with `--identity`.
-    MissingIdentity,
-}
-
-impl From<Rejection> for EarlyEnd {
-    fn from(rejection: Rejection) -> Self {
-        Self::Rejected(rejection)
-    }
-}
-
-struct Explainer<'s, 'r> {
-    settings: &'s Settings,
-    request: &'r ExplainRequest,
-    route: &'s Route,
+struct Page<'a> {
+    request: &'a ExplainRequest<'a>,
+    route: &'a Route,
     text: String,
 }
 
-/// Explains how the proxy would handle `request`.
-pub(super) fn explain<'s>(settings: &'s Settings, request: &ExplainRequest) -> Explanation<'s> {
-    let routed = route_request(settings, request);
-    let mut explainer = Explainer {
-        settings,
+pub(super) fn describe(decision: &Decision<'_>, outcome: &Outcome) -> String {
+    let (request, route) = (decision.request, decision.routed.route);
+    let policy = &route.policy;
+    let mut page = Page {
         request,
-        route: routed.route,
+        route,
         text: String::new(),
     };
 
-    explainer.add_request();
-    explainer.add_route(&routed);
-    explainer.add_policy();
+    page.add_request();
+    page.add_route(&decision.routed);
+    page.lines("policy", &policy_summary::lines(policy));
+    page.add_steps(decision);
 
-    let result = explainer
-        .add_admission(routed.admission)
-        .and_then(|key| explainer.add_operation(key));
-    let protected = match result {
-        Ok(protected) => Some(protected),
-        Err(early_end) => {
-            explainer.add_early_end(early_end);
-            None
+    match outcome {
+        Outcome::Protected(identity) => {
+            let identified = request.given.identified(policy, identity);
+            page.add_protection();
+            page.add_caller(&page.describe_caller(identity), identified);
+            match decision.is_token_verified {
+                Some(true) => page.unlabelled_line("the token is verified"),
+                Some(false) => page.unlabelled_line(UNVERIFIED_NOTE),
+                None => {}
+            }
+            page.add_hashes(identified);
         }
-    };
-
-    Explanation {
-        text: explainer.text,
-        protected,
+        Outcome::NeedsIdentity(identity) => {
+            let lookup = policy.scope.forward_auth.as_ref();
+            let lookup = lookup.map_or_default(|auth| auth.request.to_string());
+            let caller = format!("identified by forward-auth; `explain` does not send {lookup}");
+            page.add_protection();
+            page.add_caller(&caller, request.given.identified(policy, identity));
+            page.line(
+                "record ID",
+                "pass the ID that the upstream reports with --identity ID",
+            );
+        }
+        Outcome::Rejected(rejection) => {
+            let status = rejection_status(rejection, policy).as_u16();
+            let (label, reason) = (rejection.label(), rejection_reason(rejection, policy));
+            page.line(
+                "protected",
+                format!("rejected: {status} {label} ({reason})"),
+            );
+        }
+        Outcome::PassedThrough(reason) => {
+            page.line(
+                "protected",
+                format!("no: {}", describe_passthrough(*reason, policy)),
+            );
+        }
     }
+    if decision.intent == Some(Intent::Cancel) {
+        page.line("cancel", CANCEL_NOTE);
+    }
+    page.text
 }
 
-/// Routes the request as the proxy does: first without the body, and again with it only if the body
-/// is needed and small enough.
-fn route_request<'s>(settings: &'s Settings, request: &ExplainRequest) -> Routed<'s> {
-    let head = request.head();
-    let mut routed = settings.routes.admit(&head, None);
-    if limit_of_needed_body(&routed).is_none_or(|limit| request.body.len() as u64 > limit) {
-        return routed;
-    }
-
-    let fields = settings.routes.read_fields(&head, &request.body);
-    if routed.body_limit.is_some() || routed.route.is_enforcing() {
-        return settings.routes.admit(&head, Some(&fields));
-    }
-
-    // A shadow route looks for its key while it forwards the body, so the route cannot change.
-    routed.admission = routed.route.admit(&head, Some(&fields));
-    routed
-}
-
-/// Returns the most bytes of the body that the proxy would read in order to route the request
-/// again, or `None` if it does not need the body.
-fn limit_of_needed_body(routed: &Routed<'_>) -> Option<u64> {
-    // The body is needed to evaluate a `when` condition, or else to find the key.
-    if let Some(limit_for_conditions) = routed.body_limit {
-        return Some(limit_for_conditions);
-    }
-
-    let key_needs_body = routed.admission == Admission::NeedsBody;
-    key_needs_body.then_some(routed.route.policy.max_request_body)
-}
-
-impl<'s> Explainer<'s, '_> {
+impl Page<'_> {
     fn add_request(&mut self) {
         let request = self.request;
 
@@ -161,6 +123,7 @@ impl<'s> Explainer<'s, '_> {
         } else {
             self.line("host", &request.authority);
         }
+        self.line("peer", describe_peer(&request.given));
     }
 
     fn add_route(&mut self, routed: &Routed<'_>) {
@@ -186,177 +149,52 @@ impl<'s> Explainer<'s, '_> {
         }
     }
 
-    fn add_policy(&mut self) {
-        self.lines("policy", &policy_summary::lines(&self.route.policy));
-    }
-
-    /// Returns the key if the request is protected, or would be in enforce mode.
-    fn add_admission(&mut self, admission: Admission) -> Result<IdempotencyKey, EarlyEnd> {
-        let policy = &self.route.policy;
-        let head = self.request.head();
-
-        let admission = self.settings.routes.check_method_override(&head, admission);
-        let admission = self.request.cancel.admit(policy, admission);
-
-        match admission {
-            Admission::Protect(key) => Ok(key),
-            Admission::Reject(rejection) => Err(rejection.into()),
-            Admission::Passthrough(reason) => {
-                let reason = describe_passthrough(reason, policy);
-                Err(EarlyEnd::PassedThrough { reason })
-            }
-            Admission::Shadow(key_or_rejection) => {
-                self.line("shadow", SHADOW_NOTE);
-                Ok(key_or_rejection?)
-            }
-            // The key depends on the body. `route_request` has already routed again with any body
-            // that is small enough, so this one is too large.
-            Admission::NeedsBody => {
-                if !self.route.is_enforcing() {
-                    self.line("shadow", SHADOW_NOTE);
-                }
-                let limit = policy.max_request_body;
-                Err(Rejection::RequestTooLarge { limit }.into())
-            }
-        }
-    }
-
-    fn add_operation(&mut self, key: IdempotencyKey) -> Result<Protected<'s>, EarlyEnd> {
-        let request = self.request;
-        let route = self.route;
-        let policy = &route.policy;
-
-        let body = self.add_body_credentials(&key)?;
-        let headers = body.headers(&request.headers);
-        let Authenticated {
-            mut credentials,
-            token_note,
-        } = authenticate(self.settings, policy, request, headers)?;
-        self.add_request_values(&key);
-
-        if policy.scope.forward_auth.is_some() {
-            let lookup = self.assume_lookup(headers);
-            credentials.upstream = lookup.map_err(|cause| self.unidentified(&key, cause))?;
-        }
-        let caller = self.identify(&key, &body, &credentials)?;
-        let intent = request.cancel.intent(policy, &key, &caller);
-        let intent = intent.map_err(Rejection::from)?;
-        self.check_body_size()?;
-
-        let (namespace, hash_key) = (
-            &self.settings.proxy.namespace,
-            &self.settings.store.hash_key,
-        );
-        let received = crate::cli::derive_id::receive(self.settings, request.headers.clone());
-        let identified =
-            IdentifiedRequest::new(policy, &received, &body, &key, &caller, namespace, hash_key);
-        self.add_protection();
-
-        if let Some(auth) = &policy.scope.forward_auth
-            && credentials.upstream.is_some()
-            && request.credentials.upstream.is_none()
-        {
-            let text = format!(
-                "identified by forward-auth; `explain` does not send {}",
-                auth.request
-            );
-            self.add_caller(&text, identified);
-            return Err(EarlyEnd::MissingIdentity);
+    fn add_steps(&mut self, decision: &Decision<'_>) {
+        let (is_shadowed, key) = match &decision.routed.admission {
+            Admission::Protect(key) => (false, Some(key)),
+            Admission::Shadow(key) => (true, key.as_ref().ok()),
+            Admission::NeedsBody => (!self.route.is_enforcing(), None),
+            Admission::Reject(_) | Admission::Passthrough(_) => (false, None),
+        };
+        if is_shadowed {
+            self.line("shadow", SHADOW_NOTE);
         }
 
-        self.add_caller(
-            &self.describe_caller(&caller, &body, &credentials),
-            identified,
-        );
-        if let Some(note) = token_note {
-            self.unlabelled_line(note);
-        }
-        self.add_hashes(identified);
-        if intent == Intent::Cancel {
-            self.line("cancel", CANCEL_NOTE);
-        }
-
-        Ok(Protected {
-            route,
-            record_id: identified.id,
-            key,
-            body_credentials: body,
-        })
-    }
-
-    /// Returns the ID that the proxy would take from a `forward-auth` lookup that succeeds. Without
-    /// `--identity`, it is a placeholder, with which the remaining checks can still be made.
-    fn assume_lookup(
-        &mut self,
-        headers: &HeaderMap,
-    ) -> Result<Option<UpstreamIdentity>, Rejection> {
-        // This fails on a repeated `Authorization` header.
-        bearer_token(headers)?;
-
-        if credential_headers(&self.route.policy, headers).is_empty() {
-            self.line("lookup", NO_CREDENTIAL_NOTE);
-            return Ok(None);
-        }
-
-        let lookup = self.route.policy.scope.forward_auth.as_ref();
-        if lookup.is_some_and(|auth| auth.body_for(headers).is_none()) {
-            self.line(
-                "lookup",
-                "not sent, because a header in forward_auth.body has no value",
-            );
-            return Err(Rejection::CallerUnknown);
-        }
-
-        let given = self.request.credentials.upstream;
-        Ok(given.or_else(|| Some(UpstreamIdentity::new("placeholder"))))
-    }
-
-    /// Reads the credentials in the body, and names the headers that its fields stand for.
-    fn add_body_credentials(&mut self, key: &IdempotencyKey) -> Result<BodyCredentials, Rejection> {
-        let request = self.request;
-        let policy = &self.route.policy;
-        if !policy.scope.reads_body() {
-            return Ok(BodyCredentials::NONE.clone());
-        }
-        self.check_body_size()?;
-
-        let fields = self.route.read_fields(&request.head(), &request.body);
-        let body = BodyCredentials::read(&policy.scope, key, &fields)?;
-
+        let (Some(key), Some(caller_headers)) = (key, &decision.caller_headers) else {
+            return;
+        };
         let describe = |BodyHeader { name, field }: &BodyHeader| {
-            if request.headers.contains_key(name) {
+            if self.request.head().headers.contains_key(name) {
                 format!("{name} is sent as a header")
-            } else if body.headers(&request.headers).contains_key(name) {
+            } else if caller_headers.contains_key(name) {
                 format!("{name} is taken from {field}")
             } else {
                 format!("{name} is absent, and so is {field}")
             }
         };
-        let from_body = &policy.scope.caller_headers.from_body;
+        let from_body = &self.route.policy.scope.caller_headers.from_body;
         let lines: Vec<String> = from_body.iter().map(describe).collect();
         self.lines("from_body", &lines);
-        Ok(body)
-    }
+        self.add_request_values(key);
 
-    fn check_body_size(&self) -> Result<(), Rejection> {
-        let limit = self.route.policy.max_request_body;
-        if self.request.body.len() as u64 > limit {
-            return Err(Rejection::RequestTooLarge { limit });
+        match decision.lookup {
+            Some(Lookup::NoCredential) => self.line("lookup", NO_CREDENTIAL_NOTE),
+            Some(Lookup::Incomplete) => self.line("lookup", INCOMPLETE_LOOKUP_NOTE),
+            Some(Lookup::Unanswered) | None => {}
         }
-        Ok(())
     }
 
     fn add_request_values(&mut self, key: &IdempotencyKey) {
         let request = self.request;
         let policy = &self.route.policy;
 
-        let fields = self.route.read_fields(&request.head(), &request.body);
+        let fields = self.route.read_fields(&request.head(), &request.given.body);
         for found in reference::collect(&policy.reference, &request.head(), &fields, key) {
             self.line("reference", format!("{} = {}", found.source, found.value));
         }
 
         if let Some(field) = &policy.stamp {
-            let text = match Insertion::find(field, &request.head(), &request.body) {
+            let text = match Insertion::find(field, &request.head(), &request.given.body) {
                 Ok(_) => format!("in enforce mode, a random UUID is added as {field}"),
                 Err(error) => format!("{field} is not added: {error}"),
             };
@@ -368,35 +206,6 @@ impl<'s> Explainer<'s, '_> {
         }
     }
 
-    fn identify(
-        &self,
-        key: &IdempotencyKey,
-        body: &BodyCredentials,
-        credentials: &VerifiedIdentity,
-    ) -> Result<Caller, EarlyEnd> {
-        let (route, head) = (self.route, self.request.head());
-
-        let caller = Caller::identify(
-            &route.policy.scope,
-            head.headers,
-            head.query(),
-            body,
-            credentials,
-        );
-        caller.map_err(|error| self.unidentified(key, error.into()))
-    }
-
-    /// Returns what happens to the request if its caller cannot be identified.
-    fn unidentified(&self, key: &IdempotencyKey, cause: Rejection) -> EarlyEnd {
-        let (route, cancel) = (self.route, self.request.cancel);
-
-        if route.forwards_unidentified(&self.request.head(), cancel, key, &cause) {
-            let reason = describe_passthrough(PassthroughReason::NoCaller, &route.policy);
-            return EarlyEnd::PassedThrough { reason };
-        }
-        cancel.on_unidentified(cause).into()
-    }
-
     /// Says that the request is protected, and names the proxy's further conditions, which
     /// `explain` cannot check.
     fn add_protection(&mut self) {
@@ -404,9 +213,6 @@ impl<'s> Explainer<'s, '_> {
         let key = describe_key(self.route, self.request);
         self.line("protected", format!("yes: {key}"));
 
-        if let Some(condition) = describe_peer_condition(self.settings, self.request) {
-            self.line("assuming", condition);
-        }
         if policy.scope.forward_auth.is_some() {
             self.line("assuming", FORWARD_AUTH_CONDITION);
         }
@@ -433,12 +239,7 @@ impl<'s> Explainer<'s, '_> {
 
     /// Describes which of the credentials listed in `scope` identify the caller, without revealing
     /// their values.
-    fn describe_caller(
-        &self,
-        caller: &Caller,
-        body: &BodyCredentials,
-        credentials: &VerifiedIdentity,
-    ) -> String {
+    fn describe_caller(&self, identity: &Identity) -> String {
         let rules = &self.route.policy.scope;
         if rules.sources.is_empty() {
             return "all requests count as one caller (scope = [])".to_owned();
@@ -447,7 +248,7 @@ impl<'s> Explainer<'s, '_> {
         let present: Vec<&ScopeSource> = rules
             .sources
             .iter()
-            .filter(|source| self.has_credential(source, body, credentials))
+            .filter(|source| self.has_credential(source, identity))
             .collect();
         if present.is_empty() {
             return "anonymous: requests without credentials count as one caller \
@@ -457,7 +258,7 @@ impl<'s> Explainer<'s, '_> {
 
         let names: Vec<String> = present.iter().map(ToString::to_string).collect();
         let mut text = format!("identified by {}", names.join(" and "));
-        if caller.uses_unverified_jwt() {
+        if identity.caller.uses_unverified_jwt() {
             text += ", using the issuer and user of an unverified JWT";
         }
         if present.contains(&&ScopeSource::ClientCert) {
@@ -468,25 +269,24 @@ impl<'s> Explainer<'s, '_> {
 
     /// Returns whether the request has a credential in `source`, by trying to identify the caller
     /// with that source alone.
-    fn has_credential(
-        &self,
-        source: &ScopeSource,
-        body: &BodyCredentials,
-        credentials: &VerifiedIdentity,
-    ) -> bool {
+    fn has_credential(&self, source: &ScopeSource, identity: &Identity) -> bool {
         let rules = ScopeRules {
             sources: vec![source.clone()],
             ..ScopeRules::default()
         };
-        let head = self.request.head();
+        let (head, body, credentials) =
+            (self.request.head(), &identity.body, &identity.credentials);
         Caller::identify(&rules, head.headers, head.query(), body, credentials).is_ok()
     }
 
     fn add_hashes(&mut self, identified: IdentifiedRequest<'_>) {
         let Self { request, route, .. } = *self;
 
-        let fingerprint =
-            Fingerprint::compute(&route.policy.fingerprint, &request.head(), &request.body);
+        let fingerprint = Fingerprint::compute(
+            &route.policy.fingerprint,
+            &request.head(),
+            &request.given.body,
+        );
         let hashes = ClaimRequest::new(identified, fingerprint, route.name.clone(), WallMillis(0));
         self.line("fingerprint", hex::encode(hashes.fingerprint.0));
         let inputs = fingerprint_inputs(identified, request);
@@ -495,27 +295,6 @@ impl<'s> Explainer<'s, '_> {
         self.lines("may differ", &other_headers::exemptions(identified));
         self.lines("headers", &other_headers::lines(identified, &hashes));
         self.line("record ID", hashes.id.to_string());
-    }
-
-    fn add_early_end(&mut self, early_end: EarlyEnd) {
-        match early_end {
-            EarlyEnd::Rejected(rejection) => {
-                let reason = describe_rejection(&rejection, &self.route.policy);
-                self.line("protected", format!("rejected: {reason}"));
-            }
-            EarlyEnd::PassedThrough { reason } => self.line("protected", format!("no: {reason}")),
-            EarlyEnd::MissingIdentity => self.add_missing_identity(),
-        }
-    }
-
-    fn add_missing_identity(&mut self) {
-        if self.request.cancel != CancelHeader::Absent {
-            self.line("cancel", CANCEL_NOTE);
-        }
-        self.line(
-            "record ID",
-            "pass the ID that the upstream reports with --identity ID",
-        );
     }
 
     fn lines(&mut self, label: &str, lines: &[String]) {
@@ -539,7 +318,7 @@ impl<'s> Explainer<'s, '_> {
 }
 
 /// Returns the path and query. Omits a query that may contain the key or a credential.
-fn printable_target(request: &ExplainRequest, policy: &Policy) -> String {
+fn printable_target(request: &ExplainRequest<'_>, policy: &Policy) -> String {
     let may_have_key = policy
         .key
         .fields()
@@ -570,9 +349,9 @@ fn describe_route(route: &Route) -> String {
 }
 
 /// Describes the source of a protected request's key, without revealing the key.
-fn describe_key(route: &Route, request: &ExplainRequest) -> String {
+fn describe_key(route: &Route, request: &ExplainRequest<'_>) -> String {
     let policy = &route.policy;
-    let fields = route.read_fields(&request.head(), &request.body);
+    let fields = route.read_fields(&request.head(), &request.given.body);
     let lookup = find_key(policy, &request.head(), Some(&fields));
 
     if let Ok(KeyLookup::Found(key, source)) = lookup
@@ -589,93 +368,31 @@ fn describe_key(route: &Route, request: &ExplainRequest) -> String {
     )
 }
 
-/// Says which peers may send the request's trusted headers. Returns `None` if it has none, or if
-/// every peer is trusted.
-///
-/// The trusted headers of other routes count too, because the proxy removes them on every route.
-fn describe_peer_condition(settings: &Settings, request: &ExplainRequest) -> Option<String> {
-    let proxy = &settings.proxy;
-    let networks = match proxy.listen {
-        ListenAddress::Tcp(_) => list(&proxy.trusted_proxies),
-        ListenAddress::Unix(_) => return None,
-    };
-
-    let sent: Vec<_> = request
-        .headers
-        .keys()
-        .filter(|name| proxy.trusted_headers.contains(name))
-        .collect();
-    if sent.is_empty() {
-        return None;
-    }
-
-    Some(format!(
-        "the peer is in server.trusted_proxies ({networks}); {} is accepted from no other",
-        list(&sent)
-    ))
-}
-
-struct Authenticated {
-    /// Despite the name of its type, this may hold an unverified JWT. `token_note` says so.
-    credentials: VerifiedIdentity,
-    /// Says whether the JWT was verified. `None` if `scope` requires no JWT.
-    token_note: Option<&'static str>,
-}
-
-/// Reads the request's JWT, if `scope` requires one. If `jwt.jwks` is a URL, the signing keys are
-/// not fetched and the token is only decoded.
-fn authenticate(
-    settings: &Settings,
-    policy: &Policy,
-    request: &ExplainRequest,
-    headers: &HeaderMap,
-) -> Result<Authenticated, Rejection> {
-    let mut credentials = request.credentials.clone();
-    if !policy.scope.requires_jwt() {
-        return Ok(Authenticated {
-            credentials,
-            token_note: None,
-        });
-    }
-
-    let Some(token) = bearer_token(headers)? else {
-        return Err(Rejection::CallerUnverified(TokenRejection::Missing));
-    };
-    let Some(jwt_settings) = &settings.jwt else {
-        return Err(Rejection::IdentityUnavailable(IdentityFailure::NoKeys));
-    };
-
-    let (claims, note) = match &jwt_settings.trust {
-        Trust::Secret(secret) => (
-            secret.verify(token, &jwt_settings.rules),
-            "the token is verified",
+/// Says which peer is assumed, and which of the request's headers oncegate reads from no other.
+fn describe_peer(request: &GivenRequest<'_>) -> String {
+    let (proxy, received) = (&request.settings.proxy, &request.received);
+    let peer = match (&proxy.listen, received.peer) {
+        (ListenAddress::Unix(_), _) => {
+            return "trusted, like every peer on a Unix socket".to_owned();
+        }
+        (_, PeerKind::Trusted) => format!(
+            "in server.trusted_proxies ({})",
+            list(&proxy.trusted_proxies)
         ),
-        Trust::Jwks(JwksSource::File(path)) => {
-            let text = std::fs::read(path)
-                .map_err(|_| Rejection::IdentityUnavailable(IdentityFailure::NoKeys))?;
-            let keys = KeySet::parse(&text)
-                .map_err(|_| Rejection::IdentityUnavailable(IdentityFailure::NoKeys))?;
-            let claims = jwt::verify(token, &keys, &jwt_settings.rules);
-            (claims, "the token is verified")
-        }
-        Trust::Jwks(JwksSource::Url(_)) => {
-            let claims = jwt::unverified_jwks_claims(token);
-            let note =
-                "the token was NOT verified: `explain` does not fetch keys from a jwt.jwks URL";
-            (claims, note)
-        }
+        (_, PeerKind::Local | PeerKind::Untrusted) => "127.0.0.1, and not trusted".to_owned(),
     };
-    credentials.token = Some(claims.map_err(jwt::VerifyError::Rejected)?);
 
-    Ok(Authenticated {
-        credentials,
-        token_note: Some(note),
-    })
+    let mut hidden = Vec::from_iter(received.parts.headers.keys());
+    hidden.retain(|name| PeerKind::Local.hides(name, &proxy.trusted_headers));
+    match list(&hidden).as_str() {
+        "" => format!("assumed to be {peer}"),
+        names => format!("assumed to be {peer}; {names} is accepted from no other"),
+    }
 }
 
-fn describe_echo(pointer: &JsonPointer, request: &ExplainRequest) -> String {
+fn describe_echo(pointer: &JsonPointer, request: &ExplainRequest<'_>) -> String {
     let field = pointer.as_str();
-    let message = Message::request(&request.head(), &request.body);
+    let message = Message::request(&request.head(), &request.given.body);
 
     if Echo::find(pointer, &message).is_some() {
         format!("the fingerprint ignores the value of json:{field}, and a replay gets it")
@@ -684,7 +401,7 @@ fn describe_echo(pointer: &JsonPointer, request: &ExplainRequest) -> String {
     }
 }
 
-fn fingerprint_inputs(identified: IdentifiedRequest<'_>, request: &ExplainRequest) -> String {
+fn fingerprint_inputs(identified: IdentifiedRequest<'_>, request: &ExplainRequest<'_>) -> String {
     let rules = &identified.policy.fingerprint;
     let mut parts = vec!["method, host, path and query, Content-Type, Content-Encoding".to_owned()];
 
@@ -696,14 +413,14 @@ fn fingerprint_inputs(identified: IdentifiedRequest<'_>, request: &ExplainReques
         parts.push(list(&headers));
     }
 
-    let bytes = pluralize(request.body.len(), "byte");
+    let bytes = pluralize(request.given.body.len(), "byte");
     let ignored = if rules.ignore.is_empty() {
         String::new()
     } else {
         format!(" without {}", list(&rules.ignore))
     };
     // This is the configured format, except that `Auto` becomes `Json` if it detects JSON.
-    let format = format_of(rules, &request.headers, &request.body);
+    let format = format_of(rules, request.head().headers, &request.given.body);
     let body = match format {
         BodyFormat::Auto => format!("body ({bytes}, raw unless multipart)"),
         BodyFormat::Raw => format!("body ({bytes}, raw)"),
@@ -719,13 +436,6 @@ fn fingerprint_inputs(identified: IdentifiedRequest<'_>, request: &ExplainReques
     }
 
     parts.join(", ")
-}
-
-/// Returns the status, problem type and reason of a rejection, such as `400 key-missing (…)`.
-fn describe_rejection(rejection: &Rejection, policy: &Policy) -> String {
-    let status = rejection_status(rejection, policy).as_u16();
-    let reason = rejection_reason(rejection, policy);
-    format!("{status} {} ({reason})", rejection.label())
 }
 
 /// Explains a rejection. Rejections that need a running proxy or a store never occur in `explain`,
@@ -828,7 +538,7 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::config;
+    use crate::{cli::explain::Args, config};
 
     const CONFIG: &str = r#"
 [upstream]
@@ -877,10 +587,17 @@ probe = { path = "/ask/{key}", executed = [200, "3xx"], settle = "2m" }
     fn explanation_for(method: &str, target: &str, headers: &[&str], data: Option<&str>) -> String {
         let loaded =
             config::parse(CONFIG, "oncegate.toml", Path::new(""), &|_| None).expect("a valid file");
-        let headers: Vec<String> = headers.iter().map(ToString::to_string).collect();
-        let request = ExplainRequest::parse(method, target, &headers, data).expect("a request");
+        let args = Args {
+            method: method.to_owned(),
+            target: target.to_owned(),
+            headers: headers.iter().map(ToString::to_string).collect(),
+            data: data.map(str::to_owned),
+            ..Args::default()
+        };
+        let request = ExplainRequest::parse(&args, &loaded.settings).expect("a request");
 
-        explain(&loaded.settings, &request).text
+        let (decision, outcome) = Decision::make(&request);
+        describe(&decision, &outcome)
     }
 
     #[track_caller]
@@ -974,6 +691,7 @@ probe = { path = "/ask/{key}", executed = [200, "3xx"], settle = "2m" }
         for (label, text) in [
             ("request", "POST /api/payments/7?x=1"),
             ("host", "api.example.com"),
+            ("peer", "assumed to be 127.0.0.1, and not trusted"),
             ("route", "pay (*.example.com/api/payments/{id})"),
             ("policy", "mode enforce, methods POST"),
             ("", "key idempotency-key required, at most 255 bytes"),

@@ -1,34 +1,32 @@
 //! The request that the arguments of `oncegate explain` describe.
 
-use http::{HeaderMap, Method, Uri, header};
-use oncegate_core::idempotency::{CancelHeader, RequestHead, identity::caller::VerifiedIdentity};
+use http::{Method, Uri, header};
+use oncegate_core::idempotency::{CancelHeader, RequestHead};
 
-use crate::cli::{derive_id::parse_headers, error::CliError, input};
+use super::Args;
+use crate::{
+    cli::{
+        derive_id::{GivenRequest, parse_headers},
+        error::CliError,
+    },
+    config::Settings,
+};
 
-#[derive(Clone, Debug)]
-pub(super) struct ExplainRequest {
+pub(super) struct ExplainRequest<'s> {
     pub(super) method: Method,
     /// The authority from the URL, else from the `Host` header, else empty.
     pub(super) authority: String,
     /// The path and query.
     pub(super) target: String,
-    pub(super) headers: HeaderMap,
-    /// The `Idempotency-Cancel` header, which has been removed from `headers`.
+    /// The `Idempotency-Cancel` header, which has been removed from `given`.
     pub(super) cancel: CancelHeader,
-    /// The values of `--client-cert` and `--identity`.
-    pub(super) credentials: VerifiedIdentity,
-    pub(super) body: Vec<u8>,
+    pub(super) given: GivenRequest<'s>,
 }
 
-impl ExplainRequest {
-    /// Parses the arguments, and reads the body if `data` names a file. `target` is a path or a
-    /// URL. The request's `credentials` are empty, and its `cancel` is not read yet.
-    pub(super) fn parse(
-        method: &str,
-        target: &str,
-        header_lines: &[String],
-        data: Option<&str>,
-    ) -> Result<Self, CliError> {
+impl<'s> ExplainRequest<'s> {
+    /// Parses the arguments, and reads the files that they name.
+    pub(super) fn parse(args: &Args, settings: &'s Settings) -> Result<Self, CliError> {
+        let Args { method, target, .. } = args;
         let method = Method::from_bytes(method.as_bytes())
             .map_err(|_| CliError::usage(format!("`{method}` is not a valid HTTP method")))?;
 
@@ -45,26 +43,26 @@ impl ExplainRequest {
             return Err(invalid_target());
         }
 
-        let headers = parse_headers(header_lines, "header")?;
+        let mut headers = parse_headers(&args.headers, "header")?;
         let authority = match (uri.authority(), headers.get(header::HOST)) {
             (Some(authority), _) => authority.as_str().to_owned(),
             (None, Some(host)) => String::from_utf8_lossy(host.as_bytes()).into_owned(),
             (None, None) => String::new(),
         };
 
-        let body = match data {
-            Some(argument) => input::read_body(argument)?,
-            None => Vec::new(),
-        };
-
         Ok(Self {
             method,
             authority,
             target: path_and_query.to_owned(),
-            headers,
-            cancel: CancelHeader::Absent,
-            credentials: VerifiedIdentity::default(),
-            body,
+            cancel: CancelHeader::take(&mut headers, &settings.proxy.key_headers),
+            given: GivenRequest::new(
+                settings,
+                headers,
+                uri.query().unwrap_or_default(),
+                args.data.as_deref(),
+                args.client_cert.as_deref(),
+                args.identity.as_deref(),
+            )?,
         })
     }
 
@@ -73,20 +71,35 @@ impl ExplainRequest {
             method: &self.method,
             authority: &self.authority,
             target: &self.target,
-            headers: &self.headers,
+            headers: &self.given.received.parts.headers,
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     use super::*;
-    use crate::cli::Exit;
+    use crate::{cli::Exit, config};
+
+    fn error_for(method: &str, target: &str, headers: &[&str]) -> CliError {
+        let text = "upstream.url = 'http://127.0.0.1:9000'";
+        let loaded = config::parse(text, "oncegate.toml", Path::new(""), &|_| None).unwrap();
+        let args = Args {
+            method: method.to_owned(),
+            target: target.to_owned(),
+            headers: headers.iter().map(ToString::to_string).collect(),
+            ..Args::default()
+        };
+        ExplainRequest::parse(&args, &loaded.settings)
+            .err()
+            .expect("an error")
+    }
 
     #[test]
     fn invalid_arguments_fail_without_echoing_headers() {
-        let headers = ["Authorization hunter2".to_owned()];
-        let error = ExplainRequest::parse("POST", "/", &headers, None).expect_err("not a header");
+        let error = error_for("POST", "/", &["Authorization hunter2"]);
         assert_eq!(
             error.text,
             "error: header 1 is not of the form 'Name: value'\n"
@@ -98,7 +111,7 @@ mod tests {
             ("POST", "example.com:80"),
             ("POST", "*"),
         ] {
-            let error = ExplainRequest::parse(method, target, &[], None).expect_err("refused");
+            let error = error_for(method, target, &[]);
             assert_eq!(error.exit, Exit::Usage, "{method} {target}");
         }
     }

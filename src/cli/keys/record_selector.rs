@@ -2,15 +2,10 @@
 
 use std::{collections::BTreeSet, ops::RangeInclusive, path::PathBuf};
 
-use http::HeaderMap;
 use oncegate_core::{
     idempotency::{
-        Caller, Fields, IdempotencyKey, IdentifiedRequest, Message, RecordId,
-        identity::caller::{
-            BodyCredentials, CallerError, UpstreamIdentity, VerifiedIdentity, VerifiedToken,
-            bearer_token,
-        },
-        message::BodyField,
+        IdempotencyKey, RecordId,
+        identity::caller::{CallerError, bearer_token},
         policy::{KeyRules, Mode, ScopeRules, ScopeSource, Uniqueness},
     },
     routes::Route,
@@ -19,7 +14,12 @@ use oncegate_core::{
 use super::{AdminArgs, CliError, missing_route};
 use crate::{
     admin::api_types::{ListQuery, RecordState},
-    cli::{admin_client::AdminClient, config_lookup, derive_id, input, output},
+    cli::{
+        admin_client::AdminClient,
+        config_lookup,
+        derive_id::{self, GivenRequest},
+        output,
+    },
     config::{Flags, Settings},
     jwt,
     plural::pluralize,
@@ -163,20 +163,14 @@ impl RecordSelector {
         }
 
         let headers = derive_id::parse_headers(&self.caller, "--caller number")?;
-        let body = self.data.as_deref().map(input::read_body).transpose()?;
-        let request = Message {
-            headers: &headers,
-            query: self.query.as_deref().unwrap_or_default(),
-            body: body.as_deref().unwrap_or_default(),
-        };
-
-        // Despite the type's name, nothing is verified. The values only serve to compute the ID.
-        let credentials = VerifiedIdentity {
-            // A JWT is read later, because the route decides whether it is in the body.
-            token: None,
-            certificate: derive_id::read_certificate_name(self.client_cert.as_deref())?,
-            upstream: self.identity.as_deref().map(UpstreamIdentity::new),
-        };
+        let request = GivenRequest::new(
+            settings,
+            headers,
+            self.query.as_deref().unwrap_or_default(),
+            self.data.as_deref(),
+            self.client_cert.as_deref(),
+            self.identity.as_deref(),
+        )?;
 
         let mut record_ids = BTreeSet::new();
         let mut last_error = None;
@@ -184,7 +178,7 @@ impl RecordSelector {
             if !self.may_have_used(route) {
                 continue;
             }
-            match self.id_for_route(settings, route, &request, credentials.clone()) {
+            match self.id_for_route(route, &request) {
                 Ok(record_id) => {
                     record_ids.insert(record_id);
                 }
@@ -216,14 +210,8 @@ impl RecordSelector {
     }
 
     /// Returns the ID of the record on `route`, or why the arguments do not fit that route.
-    fn id_for_route(
-        &self,
-        settings: &Settings,
-        route: &Route,
-        request: &Message<'_>,
-        mut credentials: VerifiedIdentity,
-    ) -> Result<RecordId, String> {
-        let policy = &route.policy;
+    fn id_for_route(&self, route: &Route, request: &GivenRequest<'_>) -> Result<RecordId, String> {
+        let (settings, policy) = (request.settings, &route.policy);
         let key = self.key_for_route(route)?;
 
         // The ID of a globally unique key does not depend on the caller.
@@ -232,24 +220,20 @@ impl RecordSelector {
             return Ok(record_id.keyed(&settings.store.hash_key));
         }
 
-        if policy.scope.forward_auth.is_some() && credentials.upstream.is_none() {
+        if policy.scope.forward_auth.is_some() && self.identity.is_none() {
             let message = "`scope` lists forward-auth; pass the ID that the upstream reports with \
                            --identity ID";
             return Err(message.to_owned());
         }
 
-        let fields = Fields::read(request, policy.scope.body_fields().map(BodyField::source));
-        let body = BodyCredentials::read(&policy.scope, &key, &fields)
-            .map_err(|error| describe_caller_error(&error.into(), &policy.scope))?;
-
-        let Message { headers, query, .. } = *request;
-        credentials.token = decode_token(body.headers(headers));
-        let caller = Caller::identify(&policy.scope, headers, query, &body, &credentials)
-            .map_err(|error| describe_caller_error(&error, &policy.scope))?;
-
-        let (namespace, hash_key) = (&settings.proxy.namespace, &settings.store.hash_key);
-        let received = derive_id::receive(settings, headers.clone());
-        Ok(IdentifiedRequest::new(policy, &received, &body, &key, &caller, namespace, hash_key).id)
+        // A token is not verified, because it has usually expired when an operator investigates.
+        let identity = request.identify(policy, &key, |headers, credentials| {
+            let token = bearer_token(headers).unwrap_or_default();
+            credentials.token = token.and_then(|token| jwt::unverified_claims(token).ok());
+            Ok(())
+        });
+        let identity = identity.map_err(|error| describe_caller_error(&error, &policy.scope))?;
+        Ok(request.identified(policy, &identity).id)
     }
 
     /// Combines the values of `--key` and, with `key.per_path`, the path, as `route` does.
@@ -326,15 +310,6 @@ fn print_not_found_note(settings: &Settings) {
         "note: no record found with this configuration (namespace `{namespace}`, {hash_key}). \
          Check that the running instance uses the same configuration and environment variables.\n"
     ));
-}
-
-/// Decodes the Bearer token without verifying it, because it has usually expired by the time an
-/// operator investigates.
-fn decode_token(headers: &HeaderMap) -> Option<VerifiedToken> {
-    let Ok(Some(token)) = bearer_token(headers) else {
-        return None;
-    };
-    jwt::unverified_claims(token).ok()
 }
 
 /// In a header, a key may be quoted, and the quotes are not part of it. In the query or body, they

@@ -81,7 +81,7 @@ fn explain_says_that_the_header_needs_a_trusted_peer() {
     let config = proxy_builder(&upstream, false);
 
     let text = explain(&config, "X-User-Id: alice");
-    let condition = "\nassuming     the peer is in server.trusted_proxies (192.0.2.0/24); \
+    let condition = "\npeer         assumed to be in server.trusted_proxies (192.0.2.0/24); \
                      x-user-id is accepted from no other\n";
     assert!(text.contains(condition), "{text}");
 
@@ -91,7 +91,8 @@ fn explain_says_that_the_header_needs_a_trusted_peer() {
     let on_socket = config.set("server", "listen = 'unix:proxy.sock'");
     let text = explain(&on_socket, "X-User-Id: alice");
     assert!(text.contains("protected    yes"), "{text}");
-    assert!(!text.contains("assuming"), "{text}");
+    assert!(text.contains("\npeer         trusted, like"), "{text}");
+    assert!(!text.contains("no other"), "{text}");
 }
 
 #[test]
