@@ -2,21 +2,18 @@
 
 use std::time::Duration;
 
-use http::{HeaderMap, StatusCode, request::Parts};
-use oncegate_core::{
-    idempotency::{
-        HeaderList, NotStored, Overload, Policy, Rejection, UnknownReason, WallMillis,
-        policy::{OnUnknown, json_template::JsonTemplate},
-        protocol::rejection::retry_after,
-    },
-    routes::Route,
+use http::{HeaderMap, Response, StatusCode, request::Parts};
+use oncegate_core::idempotency::{
+    HeaderList, NotStored, Overload, Policy, Rejection, UnknownReason, WallMillis,
+    policy::{OnUnknown, json_template::JsonTemplate},
+    protocol::rejection::retry_after,
 };
 use serde_json::json;
 
 use super::{
     ConfigSnapshot,
     access_log::AccessLog,
-    body::{UnreadBody, Upload, discard_upload},
+    body::{Body, UnreadBody, Upload, discard_upload},
     limits,
     reply::{
         Reply,
@@ -109,12 +106,12 @@ impl ProxyError {
     pub(super) fn into_reply(
         self,
         context: &RequestContext,
-        route: &Route,
         headers: &HeaderMap,
         key: ClientKey,
         upload: &mut impl Upload,
         access: &mut AccessLog,
     ) -> impl Future<Output = Reply> {
+        let route = context.route();
         if let Some(&Rejection::Overloaded(limit)) = self.rejection() {
             context.proxy.metrics.limits_reached.inc(limit);
             limits::log_overload(limit, &route.name);
@@ -130,21 +127,13 @@ impl ProxyError {
             )
         );
 
-        let request = &context.inbound.parts;
         let problem = self.to_problem(&route.policy, headers, key);
         if self.counts_as_rejected() {
             let observations = context.config.observations(route);
             observations.record_rejected(problem.kind);
         }
 
-        problem_reply(
-            problem,
-            &context.config,
-            context.error_json.as_deref(),
-            request,
-            upload,
-            access,
-        )
+        context.problem_reply(problem, upload, access)
     }
 
     /// Returns whether the report counts the request as rejected. Cancellations have their own
@@ -304,6 +293,24 @@ fn response_truncated(
         .with_member("original_status", Some(json!(original_status.as_u16())))
 }
 
+impl RequestContext {
+    /// Serializes `problem` for this request's client and route.
+    pub(super) fn problem_response(&self, problem: Problem) -> Response<Body> {
+        let error_json = self.route().policy.error_json.as_ref();
+        problem.into_response(self.problem_format, error_json, &self.config.settings)
+    }
+
+    pub(super) fn problem_reply(
+        &self,
+        problem: Problem,
+        upload: &mut impl Upload,
+        access: &mut AccessLog,
+    ) -> impl Future<Output = Reply> {
+        let (request, error_json) = (&self.inbound.parts, self.route().policy.error_json.as_ref());
+        problem_reply(problem, &self.config, error_json, request, upload, access)
+    }
+}
+
 /// Builds the reply for a problem, and records it in `access`. If the request body is still unread,
 /// drains it or closes the connection.
 pub(super) async fn problem_reply(
@@ -342,7 +349,6 @@ pub(super) async fn problem_reply(
 
 #[cfg(test)]
 mod tests {
-    use http::Response;
     use http_body_util::BodyExt;
     use oncegate_core::idempotency::{
         identity::key::KeyError, policy::Anonymous, protocol::rejection::CancelRejection, samples,

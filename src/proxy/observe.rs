@@ -75,11 +75,10 @@ impl Observations {
     pub(super) fn record_request(
         &self,
         context: &RequestContext,
-        route: &Route,
         admission: &Admission,
         has_key: bool,
     ) {
-        let request = &context.inbound.parts;
+        let (request, route) = (&context.inbound.parts, context.route());
         context.config.set_matched(route);
 
         // Paths may contain secrets, so listing them requires `log.path`.
@@ -89,7 +88,7 @@ impl Observations {
         }
 
         match admission {
-            Admission::Passthrough(reason) => record_passthrough(context, route, *reason, has_key),
+            Admission::Passthrough(reason) => record_passthrough(context, *reason, has_key),
             Admission::Reject(Rejection::KeyMissing) => {
                 let observations = context.config.observations(route);
                 observations.record_without_key(&request.headers);
@@ -172,14 +171,9 @@ impl Observations {
     }
 }
 
-fn record_passthrough(
-    context: &RequestContext,
-    route: &Route,
-    reason: PassthroughReason,
-    has_key: bool,
-) {
+fn record_passthrough(context: &RequestContext, reason: PassthroughReason, has_key: bool) {
     let config = &context.config;
-    let request = &context.inbound.parts;
+    let (request, route) = (&context.inbound.parts, context.route());
     let observations = config.observations(route);
 
     if reason == PassthroughReason::Undecided {

@@ -287,7 +287,7 @@ async fn await_response(
         // A response that has arrived is sent even if the client has half-closed.
         biased;
         sent = sender.send(request) => sent.map_err(NoResponse::Failed),
-        () = progress.idle_for(context.response_timeout) => Err(NoResponse::TimedOut),
+        () = progress.idle_for(context.route().policy.response_timeout) => Err(NoResponse::TimedOut),
         () = context.client.disconnected(), if watches_client => {
             Err(NoResponse::ClientDisconnected)
         }

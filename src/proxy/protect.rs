@@ -13,16 +13,13 @@ pub(crate) mod probe;
 mod replay;
 mod upstream_wait;
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
 use http::Response;
-use oncegate_core::{
-    idempotency::{
-        CancelHeader, Disposition, IdempotencyKey, IdentifiedRequest, Intent, Rejection,
-        StoredResponse, identity::caller::BodyCredentials, protocol::acquire::UpstreamNeed,
-    },
-    routes::Route,
+use oncegate_core::idempotency::{
+    CancelHeader, Disposition, IdempotencyKey, IdentifiedRequest, Intent, Rejection,
+    StoredResponse, identity::caller::BodyCredentials, protocol::acquire::UpstreamNeed,
 };
 use tokio::time::Instant;
 
@@ -39,7 +36,7 @@ use self::{
 use super::{
     access_log::AccessLog,
     body::{self, Body, UnreadBody, Upload, discard_upload},
-    error::{ProxyError, problem_reply},
+    error::ProxyError,
     passthrough::{self, ForwardResult, OnDisconnect},
     reply::{
         Reply,
@@ -62,7 +59,6 @@ use crate::{
 /// `cancel`, are therefore boxed, so that other requests do not reserve memory for them.
 pub(super) async fn protect(
     context: &RequestContext,
-    route: &Arc<Route>,
     key: &IdempotencyKey,
     upload: &mut impl Upload,
     mut parsed: Option<Box<ParsedBody>>,
@@ -70,8 +66,8 @@ pub(super) async fn protect(
 ) -> Reply {
     let sent = &context.inbound.parts.headers;
 
-    let credentials = if route.policy.scope.reads_body() {
-        let parsing = parse_early(context, route, key, upload, &mut parsed, access);
+    let credentials = if context.route().policy.scope.reads_body() {
+        let parsing = parse_early(context, key, upload, &mut parsed, access);
         Box::pin(parsing).await
     } else {
         Ok(None)
@@ -80,7 +76,7 @@ pub(super) async fn protect(
     let (error, headers) = match &credentials {
         Ok(body) => {
             let body = body.as_deref().unwrap_or(BodyCredentials::NONE);
-            match run(context, route, key, body, upload, parsed, access).await {
+            match run(context, key, body, upload, parsed, access).await {
                 Ok(reply) => return reply,
                 Err(error) => (error, body.headers(sent)),
             }
@@ -88,34 +84,32 @@ pub(super) async fn protect(
         Err(rejection) => (rejection.clone().into(), sent),
     };
     let key = ClientKey::new(!key.is_request_hash());
-    Box::pin(error.into_reply(context, route, headers, key, upload, access)).await
+    Box::pin(error.into_reply(context, headers, key, upload, access)).await
 }
 
 /// Does the work of [`protect`], once the credentials in the `body` are known.
 async fn run(
     context: &RequestContext,
-    route: &Arc<Route>,
     key: &IdempotencyKey,
     body: &BodyCredentials,
     upload: &mut impl Upload,
     mut parsed: Option<Box<ParsedBody>>,
     access: &mut AccessLog,
 ) -> Result<Reply, ProxyError> {
-    let upstream = &context.config.upstream;
+    let (route, upstream) = (context.route(), &context.config.upstream);
     let mut wait = WaitState::Direct;
 
     let caller = loop {
-        match identify(context, route, body, &wait.destination(upstream), access).await {
+        match identify(context, body, &wait.destination(upstream), access).await {
             Ok(Identified::Caller(caller)) => break caller,
             Ok(Identified::Denied(response, cause)) => {
                 access.cause = Some(cause);
-                let denying = deny(context, route, key, *response, upload, parsed, access);
+                let denying = deny(context, key, *response, upload, parsed, access);
                 return Ok(Box::pin(denying).await?);
             }
             Ok(Identified::LoggedOut(logged_out)) => return Err(logged_out.into()),
             Err(Rejection::UpstreamUnreachable) => {
-                let waiting =
-                    wait_to_identify(context, route, key, upload, &mut parsed, wait, access);
+                let waiting = wait_to_identify(context, key, upload, &mut parsed, wait, access);
                 wait = Box::pin(waiting).await?;
             }
             Err(cause) => {
@@ -124,7 +118,7 @@ async fn run(
                     return Err(context.cancel.on_unidentified(cause).into());
                 }
 
-                let forwarding = forward_without_caller(context, route, upload, parsed, access);
+                let forwarding = forward_without_caller(context, upload, parsed, access);
                 return Box::pin(forwarding).await;
             }
         }
@@ -164,7 +158,6 @@ async fn run(
 /// Returns the credentials in the body, which it reads first unless it is already `parsed`.
 async fn parse_early(
     context: &RequestContext,
-    route: &Arc<Route>,
     key: &IdempotencyKey,
     upload: &mut impl Upload,
     parsed: &mut Option<Box<ParsedBody>>,
@@ -173,6 +166,7 @@ async fn parse_early(
     let body = match parsed {
         Some(body) => body,
         None => {
+            let route = context.route();
             let body = read_body(context, route.policy.max_request_body, upload, access).await?;
             let body = ParsedBody::parse(context, route, key, body).await?;
             parsed.insert(Box::new(body))
@@ -189,7 +183,6 @@ async fn parse_early(
 /// a trial from the other waiters.
 async fn wait_to_identify(
     context: &RequestContext,
-    route: &Arc<Route>,
     key: &IdempotencyKey,
     upload: &mut impl Upload,
     parsed: &mut Option<Box<ParsedBody>>,
@@ -201,7 +194,7 @@ async fn wait_to_identify(
         trial.finish(TrialResult::Failed);
     }
 
-    parse_early(context, route, key, upload, parsed, access).await?;
+    parse_early(context, key, upload, parsed, access).await?;
 
     let need = match context.cancel {
         CancelHeader::Absent => UpstreamNeed::UpOrTrial,
@@ -219,14 +212,13 @@ async fn wait_to_identify(
     };
 
     context
-        .wait_for_upstream(route, wait, need, max_wait, access)
+        .wait_for_upstream(context.route(), wait, need, max_wait, access)
         .await
 }
 
 /// Passes on the response with which the upstream has denied the `forward-auth` request.
 async fn deny(
     context: &RequestContext,
-    route: &Arc<Route>,
     key: &IdempotencyKey,
     mut response: AuthResponse,
     upload: &mut impl Upload,
@@ -234,9 +226,10 @@ async fn deny(
     access: &mut AccessLog,
 ) -> Result<Reply, Rejection> {
     // The answer to a lookup by POST has the template's `id`, which a JSON-RPC client would discard.
-    let lookup = route.policy.scope.forward_auth.as_ref();
-    if lookup.is_some_and(|auth| auth.body.is_some()) && route.policy.fingerprint.echo.is_some() {
-        parse_early(context, route, key, upload, &mut parsed, access).await?;
+    let policy = &context.route().policy;
+    let lookup = policy.scope.forward_auth.as_ref();
+    if lookup.is_some_and(|auth| auth.body.is_some()) && policy.fingerprint.echo.is_some() {
+        parse_early(context, key, upload, &mut parsed, access).await?;
         if let Some(echo) = parsed.and_then(|body| body.echo) {
             response.apply_echo(&echo, &context.proxy).await?;
         }
@@ -255,11 +248,11 @@ async fn deny(
 /// answered like any request without a key.
 async fn forward_without_caller(
     context: &RequestContext,
-    route: &Route,
     upload: &mut impl Upload,
     parsed: Option<Box<ParsedBody>>,
     access: &mut AccessLog,
 ) -> Result<Reply, ProxyError> {
+    let route = context.route();
     let observations = context.config.observations(route);
     observations.record_without_key(&context.inbound.parts.headers);
     access.set_no_caller();
@@ -333,13 +326,6 @@ async fn cancel(
         return Err(Rejection::StoreUnavailable.into());
     }
 
-    let reply = problem_reply(
-        Problem::cancelled(),
-        &context.config,
-        context.error_json.as_deref(),
-        &context.inbound.parts,
-        upload,
-        access,
-    );
+    let reply = context.problem_reply(Problem::cancelled(), upload, access);
     Ok(reply.await)
 }

@@ -13,18 +13,16 @@ use std::{
         Arc, OnceLock,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
-    time::Duration,
 };
 
 use http::{
-    HeaderMap, HeaderName, Request, Response, StatusCode, Uri, Version, header, request::Parts,
-    uri::Scheme,
+    HeaderMap, HeaderName, Request, StatusCode, Uri, Version, header, request::Parts, uri::Scheme,
 };
 use http_body_util::BodyExt;
 use oncegate_core::{
     idempotency::{
         CancelHeader, Overload, ReceivedRequest, RequestHead,
-        policy::{KeyRules, json_template::JsonTemplate, transport::Transport},
+        policy::{KeyRules, transport::Transport},
     },
     routes::Route,
 };
@@ -34,10 +32,7 @@ use self::{
     validate::{ProtocolError, ValidatedHead},
 };
 use super::{
-    ConfigSnapshot, Proxy,
-    body::Body,
-    limits::RoutePermit,
-    reply::problem::{Problem, format::ProblemFormat},
+    ConfigSnapshot, Proxy, body::Body, limits::RoutePermit, reply::problem::format::ProblemFormat,
 };
 use crate::upstream::{
     LastAddress,
@@ -55,11 +50,6 @@ pub(crate) struct RequestContext {
     pub(super) cancel: CancelHeader,
     /// This is chosen in advance, because [`Self::take_outbound_head`] takes the headers.
     pub(super) problem_format: ProblemFormat,
-    /// The `error_json` of the request's route, once that is known.
-    pub(super) error_json: Option<Arc<JsonTemplate>>,
-    /// The `response_timeout` of the request's route, or that of `[upstream]` until the route is
-    /// known.
-    pub(super) response_timeout: Duration,
     /// Where the request, or a check of its credentials, was last sent.
     pub(super) last_address: LastAddress,
 }
@@ -76,9 +66,8 @@ pub(super) struct InboundHead {
     is_encrypted: bool,
     /// What is known about TLS, apart from the headers that remain in `parts`.
     pub(super) transport: Transport,
-    /// The request's route, if it has `key.forward = false` and so removes the idempotency key's
-    /// headers from the outbound head. It is set after routing, when `self` is already in an `Arc`.
-    key_removing_route: OnceLock<Arc<Route>>,
+    /// It is set after routing, when `self` is already in an `Arc`.
+    route: OnceLock<Arc<Route>>,
     /// Whether the upstream has accepted a `forward-auth` lookup that was sent for this request.
     has_accepted_lookup: AtomicBool,
 }
@@ -116,14 +105,12 @@ impl RequestContext {
             placeholder,
             is_encrypted: client.is_encrypted(),
             transport,
-            key_removing_route: OnceLock::new(),
+            route: OnceLock::new(),
             has_accepted_lookup: AtomicBool::new(false),
         });
 
         Self {
-            response_timeout: config.upstream.settings().response_timeout,
             problem_format: ProblemFormat::for_request(&inbound.parts.headers),
-            error_json: None,
             proxy,
             config,
             client,
@@ -133,23 +120,14 @@ impl RequestContext {
         }
     }
 
-    /// Applies the route's `response_timeout` and `error_json`, and its `key.forward` to every head
-    /// that is later built for the upstream.
-    pub(super) fn set_route(&mut self, route: &Arc<Route>) {
-        self.response_timeout = route.policy.response_timeout;
-        self.error_json.clone_from(&route.policy.error_json);
-
-        if key_forwarding::is_withheld(&route.policy) {
-            self.inbound
-                .key_removing_route
-                .get_or_init(|| Arc::clone(route));
-        }
+    pub(super) fn set_route(&self, route: Arc<Route>) {
+        self.inbound.route.get_or_init(|| route);
     }
 
-    /// Serializes `problem` for this request's client and route.
-    pub(super) fn problem_response(&self, problem: Problem) -> Response<Body> {
-        let error_json = self.error_json.as_deref();
-        problem.into_response(self.problem_format, error_json, &self.config.settings)
+    /// Returns the request's route, or `[defaults]` until that is known.
+    pub(super) fn route(&self) -> &Arc<Route> {
+        let route = self.inbound.route.get();
+        route.unwrap_or(&self.config.routes.defaults)
     }
 
     /// Makes a streaming response body fail when the client disconnects, which also drops the
@@ -160,8 +138,11 @@ impl RequestContext {
             return body;
         }
 
-        let client = Arc::clone(&self.client);
-        AbortOnDisconnect::new(body, client, grace, self.response_timeout).boxed_unsync()
+        let (client, timeout) = (
+            Arc::clone(&self.client),
+            self.route().policy.response_timeout,
+        );
+        AbortOnDisconnect::new(body, client, grace, timeout).boxed_unsync()
     }
 
     pub(super) fn outbound_head(&self, kind: RequestKind) -> Result<Parts, ProtocolError> {
@@ -261,7 +242,9 @@ impl InboundHead {
         if let Some(placeholder) = self.placeholder {
             placeholder.write(&mut outbound.headers, &hop, settings.forwarded)?;
         }
-        if let Some(route) = self.key_removing_route.get() {
+        if let Some(route) = self.route.get()
+            && key_forwarding::is_withheld(&route.policy)
+        {
             key_forwarding::remove_key(&mut outbound.headers, &route.policy);
         }
 

@@ -120,22 +120,20 @@ pub(crate) async fn respond(
         buffered,
         parsed,
     } = admit(&context, &mut upload, is_draining, access).await;
-    context.set_route(&route);
+    context.set_route(route);
     access.upstream = Some(context.last_address.clone());
 
     // A request that is passed through is counted only if it appears to have a key.
     let has_key = access.is_counted();
-    context
-        .proxy
-        .observations
-        .record_request(&context, &route, &admission, has_key);
+    let observations = &context.proxy.observations;
+    observations.record_request(&context, &admission, has_key);
 
     // A rejected request gets an `Idempotency-Status` in every mode. Even a route that is off
     // rejects some requests, such as a cancellation.
     let is_rejected = matches!(admission, Admission::Reject(_));
-    let needs_idempotency_status = is_rejected || is_enforced(&route, &admission);
+    let needs_idempotency_status = is_rejected || is_enforced(context.route(), &admission);
 
-    let has_enforced_key = has_enforced_key(&context, &route, &admission);
+    let has_enforced_key = has_enforced_key(&context, &admission);
 
     // During shutdown, a request gets a 503 unless it is already rejected. This comes after the
     // steps above, which must see the admission that the request would normally have.
@@ -147,41 +145,34 @@ pub(crate) async fn respond(
         Admission::Reject(rejection) => {
             let (error, headers) = (ProxyError::from(rejection), &context.inbound.parts.headers);
             let key = ClientKey::new(has_enforced_key);
-            Box::pin(error.into_reply(&context, &route, headers, key, &mut upload, access)).await
+            Box::pin(error.into_reply(&context, headers, key, &mut upload, access)).await
         }
         Admission::Protect(_) if let CancelHeader::Drill(error) = context.cancel => {
             let key = ClientKey::new(has_enforced_key);
-            let reply = simulated::reply(error, &context, &route.policy, key, &mut upload, access);
+            let reply = simulated::reply(error, &context, key, &mut upload, access);
             Box::pin(reply).await
         }
         Admission::Protect(key) => {
-            let protecting = protect(&context, &route, &key, &mut upload, parsed, access);
+            let protecting = protect(&context, &key, &mut upload, parsed, access);
             Box::pin(protecting).await
         }
         Admission::Shadow(key) => {
             let upload = Resumed::new(buffered, upload);
-            let forwarding =
-                shadow::forward(&mut context, route, key.into(), upload, upgrade, access);
+            let forwarding = shadow::forward(&mut context, key.into(), upload, upgrade, access);
             return Box::pin(forwarding).await;
         }
         // The key is in the body, which has not been read. This must be a shadow route, because
         // for an enforcing route `admit` reads the body and decides again.
         Admission::NeedsBody => {
-            let forwarding = shadow::forward(
-                &mut context,
-                route,
-                AdmittedKey::InBody,
-                upload,
-                upgrade,
-                access,
-            );
+            let forwarding =
+                shadow::forward(&mut context, AdmittedKey::InBody, upload, upgrade, access);
             return Box::pin(forwarding).await;
         }
         Admission::Passthrough(reason) => {
             if reason == PassthroughReason::NoCaller {
                 access.set_no_caller();
             } else if has_key || AccessLog::is_enabled() {
-                access.cause = Some(cause::unprotected(reason, &route, &context, has_key));
+                access.cause = Some(cause::unprotected(reason, &context, has_key));
             }
 
             let upload = Resumed::new(buffered, upload).boxed_unsync();

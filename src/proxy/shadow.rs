@@ -123,15 +123,14 @@ impl Forwarded {
 /// Forwards a request unprotected and observes it in the background.
 pub(super) async fn forward(
     context: &mut RequestContext,
-    route: Arc<Route>,
     key: AdmittedKey,
     upload: impl Upload,
     upgrade: Option<OnUpgrade>,
     access: &mut AccessLog,
 ) -> Response<Body> {
     let (sender, receiver) = oneshot::channel();
-    access.cause = Some(cause::shadowed(&route));
-    let upload = start_observer(context, Arc::clone(&route), key, upload, receiver, access).await;
+    access.cause = Some(cause::shadowed(context.route()));
+    let upload = start_observer(context, key, upload, receiver, access).await;
     let inbound = Arc::clone(&context.inbound);
 
     let ForwardResult { response, outcome } =
@@ -145,7 +144,8 @@ pub(super) async fn forward(
         access.explain_refusal(&inbound, status);
     }
 
-    let disposition = predict_disposition(&route, &inbound, &response, outcome);
+    let route = context.route();
+    let disposition = predict_disposition(route, &inbound, &response, outcome);
     let fields = status.map(|_| ResponseFields {
         headers: response.headers(),
         content: None,
@@ -158,47 +158,41 @@ pub(super) async fn forward(
     // The receiver is gone if the observation was skipped.
     let _ = sender.send(forwarded);
 
-    key_forwarding::warn_about_resending_proxy(&route, response.headers());
+    key_forwarding::warn_about_resending_proxy(route, response.headers());
     response
 }
 
 /// Spawns the observer task and returns the body to forward in place of `upload`.
 async fn start_observer(
     context: &RequestContext,
-    route: Arc<Route>,
     key: AdmittedKey,
     upload: impl Upload,
     forwarded: oneshot::Receiver<Forwarded>,
     access: &mut AccessLog,
 ) -> Body {
-    let proxy = &context.proxy;
-    let observations = context.config.observations(&route);
+    let (proxy, route) = (&context.proxy, context.route());
+    let observations = context.config.observations(route);
 
     // Shadow records take space too, and enforcing routes have priority as the store fills up.
-    if limits::rejects_new_keys(
-        &proxy.store,
-        &context.config.routes,
-        &route,
-        Intent::Execute,
-    ) {
+    if limits::rejects_new_keys(&proxy.store, &context.config.routes, route, Intent::Execute) {
         let cause =
             Fault::StoreFilling.because("the rest of the store is reserved for enforcing routes");
-        observations.record_not_observed(&route, cause);
+        observations.record_not_observed(route, cause);
         return upload.boxed_unsync();
     }
 
     let Ok(permit) = Arc::clone(&proxy.shadow.permits).try_acquire_owned() else {
         let cause = Fault::ApiSlow.because("too many concurrent shadow observations");
-        observations.record_not_observed(&route, cause);
+        observations.record_not_observed(route, cause);
         return upload.boxed_unsync();
     };
 
-    let identifying = PendingIdentity::from_head(context, &route, key);
+    let identifying = PendingIdentity::from_head(context, key);
     let Ok(identity) = timeout(MAX_LOOKUP_DELAY, identifying).await else {
         let cause = Fault::ApiSlow
             .because("took more than a second")
             .about(LookupKind::ForwardAuth);
-        observations.record_not_observed(&route, cause);
+        observations.record_not_observed(route, cause);
         return upload.boxed_unsync();
     };
 
@@ -209,7 +203,7 @@ async fn start_observer(
                 access.set_no_caller();
             }
 
-            let (observed_upload, body) = ObservedUpload::new(upload, context, &route);
+            let (observed_upload, body) = ObservedUpload::new(upload, context, route);
             let request = PendingRequest { identity, body };
             (observed_upload.boxed_unsync(), Ok(request))
         }
@@ -220,7 +214,7 @@ async fn start_observer(
         proxy: Arc::clone(proxy),
         config: Arc::clone(&context.config),
         inbound: Arc::clone(&context.inbound),
-        route,
+        route: Arc::clone(route),
     };
     tokio::spawn(async move {
         observer.run(request, forwarded).await;
@@ -272,12 +266,8 @@ impl PendingIdentity {
     /// If the key and the credentials are known, this waits for the `forward-auth` lookup. Some
     /// frameworks, such as Laravel, save the whole session after each request, so a lookup that ran
     /// beside the request could undo its changes to the session.
-    async fn from_head(
-        context: &RequestContext,
-        route: &Route,
-        key: AdmittedKey,
-    ) -> Result<Self, Rejection> {
-        let is_in_body = route.policy.scope.reads_body();
+    async fn from_head(context: &RequestContext, key: AdmittedKey) -> Result<Self, Rejection> {
+        let is_in_body = context.route().policy.scope.reads_body();
         let in_body = |key| Self {
             key,
             caller: Ok(PendingCaller::InBody(detached(context))),
@@ -288,8 +278,8 @@ impl PendingIdentity {
             AdmittedKey::Found(key) if is_in_body => Ok(in_body(Some(key))),
             AdmittedKey::InBody if is_in_body => Ok(in_body(None)),
             AdmittedKey::Found(key) => {
-                let pending = PendingCaller::identify(context, route)?;
-                let caller = pending.resolve(route, BodyCredentials::NONE).await?;
+                let pending = PendingCaller::identify(context)?;
+                let caller = pending.resolve(BodyCredentials::NONE).await?;
                 Ok(Self {
                     key: Some(key),
                     caller: Ok(PendingCaller::Known(caller)),
@@ -297,7 +287,7 @@ impl PendingIdentity {
             }
             AdmittedKey::InBody => Ok(Self {
                 key: None,
-                caller: PendingCaller::identify(context, route),
+                caller: PendingCaller::identify(context),
             }),
         }
     }
@@ -327,31 +317,28 @@ fn detached(context: &RequestContext) -> RequestContext {
 }
 
 impl PendingCaller {
-    fn identify(context: &RequestContext, route: &Route) -> Result<Self, Rejection> {
-        let policy = &route.policy;
-
-        let credentials =
-            identify::verify_with_cached_keys(context, policy, BodyCredentials::NONE)?;
-        if policy.scope.forward_auth.is_some() {
+    fn identify(context: &RequestContext) -> Result<Self, Rejection> {
+        let credentials = identify::verify_with_cached_keys(context, BodyCredentials::NONE)?;
+        if context.route().policy.scope.forward_auth.is_some() {
             return Ok(Self::ForwardAuth(detached(context), credentials));
         }
 
-        let caller = from_request(context, policy, BodyCredentials::NONE, &credentials)?;
+        let caller = from_request(context, BodyCredentials::NONE, &credentials)?;
         Ok(Self::Known(caller))
     }
 
-    async fn resolve(self, route: &Route, body: &BodyCredentials) -> Result<Caller, Rejection> {
+    async fn resolve(self, body: &BodyCredentials) -> Result<Caller, Rejection> {
         let (context, credentials) = match self {
             Self::Known(caller) => return Ok(caller),
             Self::ForwardAuth(context, credentials) => (context, credentials),
             Self::InBody(context) => {
-                let credentials = identify::verify_with_cached_keys(&context, &route.policy, body)?;
+                let credentials = identify::verify_with_cached_keys(&context, body)?;
                 (context, credentials)
             }
         };
 
         // The future is boxed, so that observers on other routes do not reserve memory for it.
-        let lookup = with_forward_auth(&context, route, body, &Destination::Any, credentials);
+        let lookup = with_forward_auth(&context, body, &Destination::Any, credentials);
         match Box::pin(lookup).await? {
             Identified::Caller(caller) => Ok(caller),
             // A rate limit says nothing about the request's credentials.

@@ -5,7 +5,7 @@
 
 use http::{HeaderName, StatusCode};
 use oncegate_core::idempotency::{
-    Policy, RecordId, Rejection, UnknownReason, policy::OnUnknown, protocol::cancel::SimulatedError,
+    RecordId, Rejection, UnknownReason, policy::OnUnknown, protocol::cancel::SimulatedError,
 };
 
 use super::{
@@ -30,12 +30,11 @@ pub(crate) const SIMULATED_STATUS: HeaderName =
 pub(super) async fn reply(
     error: SimulatedError,
     context: &RequestContext,
-    policy: &Policy,
     key: ClientKey,
     upload: &mut impl Upload,
     access: &mut AccessLog,
 ) -> Reply {
-    let request = &context.inbound.parts;
+    let (request, policy) = (&context.inbound.parts, &context.route().policy);
     let problem = match (error, &policy.unknown) {
         // With `unknown = "retry"`, a retry is not refused. It executes, and can time out too.
         (SimulatedError::Timeout, _) | (SimulatedError::Retry, OnUnknown::Retry) => {

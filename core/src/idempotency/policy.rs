@@ -12,7 +12,7 @@ pub(super) mod router_redirect;
 pub mod transport;
 mod upstream_status;
 
-use std::{fmt, str::FromStr, sync::Arc, time::Duration};
+use std::{fmt, str::FromStr, time::Duration};
 
 use http::{HeaderMap, HeaderName, Method, StatusCode, uri::PathAndQuery};
 
@@ -564,7 +564,7 @@ pub struct Policy {
     /// The status for a retry that can be neither executed nor replayed: 409 or 504.
     pub conflict_status: StatusCode,
     /// The body of the route's problems, in place of a problem document.
-    pub error_json: Option<Arc<JsonTemplate>>,
+    pub error_json: Option<JsonTemplate>,
     /// The largest protected request body, in bytes.
     pub max_request_body: u64,
     /// The largest response body that is stored for replay, in bytes.

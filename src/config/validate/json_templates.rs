@@ -1,8 +1,6 @@
 //! Builds and checks the JSON templates of a route: `forward_auth.body`, `probe.body`,
 //! `probe.response` and `error_json`. The module `probe` checks the placeholders of a probe's body.
 
-use std::sync::Arc;
-
 use oncegate_core::idempotency::{
     FieldSource,
     policy::{
@@ -95,7 +93,7 @@ fn restrict(
     }
 }
 
-pub(super) fn resolve_error_json(table: &JsonTable, sink: &mut Sink) -> Option<Arc<JsonTemplate>> {
+pub(super) fn resolve_error_json(table: &JsonTable, sink: &mut Sink) -> Option<JsonTemplate> {
     if !table.is_set() {
         return None;
     }
@@ -104,7 +102,7 @@ pub(super) fn resolve_error_json(table: &JsonTable, sink: &mut Sink) -> Option<A
     let is_allowed = |placeholder: &Placeholder| matches!(placeholder, Placeholder::Parameter(_));
     let allowed = "`error_json` takes only `{detail}` and `{type}`";
     restrict(&template, table, is_allowed, allowed, sink);
-    Some(Arc::new(template))
+    Some(template)
 }
 
 pub(super) fn resolve_probe_response(table: &JsonTable, sink: &mut Sink) -> Option<JsonTemplate> {

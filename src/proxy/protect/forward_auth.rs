@@ -47,11 +47,11 @@ pub(super) enum Lookup {
 /// `UpstreamUnreachable` means that the lookup can be repeated after a wait for the upstream.
 pub(super) async fn look_up(
     context: &RequestContext,
-    route: &Route,
     headers: &HeaderMap,
     destination: &Destination,
     settings: &ForwardAuth,
 ) -> Result<Lookup, Rejection> {
+    let route = context.route();
     let unavailable = |failure: IdentityFailure, error: AuthError| {
         tracing::warn!(
             route = %route.name, upstream = context.last_address.get().as_deref(),

@@ -6,14 +6,11 @@
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use oncegate_core::{
-    idempotency::{
-        Caller, IdentityFailure, Policy, Rejection, TokenRejection,
-        identity::caller::{
-            BodyCredentials, VerifiedIdentity, VerifiedToken, bearer_token, signed::is_ntlm,
-        },
+use oncegate_core::idempotency::{
+    Caller, IdentityFailure, Rejection, TokenRejection,
+    identity::caller::{
+        BodyCredentials, VerifiedIdentity, VerifiedToken, bearer_token, signed::is_ntlm,
     },
-    routes::Route,
 };
 use tokio::time::Instant;
 
@@ -44,37 +41,27 @@ pub(crate) enum Identified {
 /// goes to `destination`.
 pub(crate) async fn identify(
     context: &RequestContext,
-    route: &Route,
     body: &BodyCredentials,
     destination: &Destination,
     access: &mut AccessLog,
 ) -> Result<Identified, Rejection> {
-    let policy = &route.policy;
-
     // This may wait for a JWKS refresh.
-    let token = match token_to_verify(context, policy, body)? {
+    let token = match token_to_verify(context, body)? {
         Some(UnverifiedToken { token, verifier }) => Some(verifier.verify(token).await?),
         None => None,
     };
     let verified = with_certificate(context, token);
 
-    if policy.scope.forward_auth.is_some() {
+    if context.route().policy.scope.forward_auth.is_some() {
         let started = Instant::now();
 
         // The future is boxed, so that requests on other routes do not reserve memory for it.
-        let result = Box::pin(with_forward_auth(
-            context,
-            route,
-            body,
-            destination,
-            verified,
-        ))
-        .await;
+        let result = Box::pin(with_forward_auth(context, body, destination, verified)).await;
         access.timings.upstream += started.elapsed();
         return result;
     }
 
-    let caller = from_request(context, policy, body, &verified)?;
+    let caller = from_request(context, body, &verified)?;
     warn_if_unverified_jwt(&caller);
     Ok(Identified::Caller(caller))
 }
@@ -83,49 +70,47 @@ pub(crate) async fn identify(
 /// answer.
 pub(crate) async fn with_forward_auth(
     context: &RequestContext,
-    route: &Route,
     body: &BodyCredentials,
     destination: &Destination,
     mut verified: VerifiedIdentity,
 ) -> Result<Identified, Rejection> {
-    let policy = &route.policy;
-
-    if let Some(settings) = &policy.scope.forward_auth {
+    if let Some(settings) = &context.route().policy.scope.forward_auth {
         // The token is not needed here. `bearer_token` is called because it fails on a repeated
         // `Authorization` header, of which the upstream might use one value for the lookup and
         // another for the operation.
         let headers = body.headers(&context.inbound.parts.headers);
         bearer_token(headers)?;
 
-        match forward_auth::look_up(context, route, headers, destination, settings).await? {
+        match forward_auth::look_up(context, headers, destination, settings).await? {
             Lookup::Accepted(identity) => verified.upstream = identity,
             Lookup::Denied(response, cause) => return Ok(Identified::Denied(response, cause)),
             Lookup::LoggedOut(logged_out) => return Ok(Identified::LoggedOut(logged_out)),
         }
     }
 
-    let caller = from_request(context, policy, body, &verified)?;
+    let caller = from_request(context, body, &verified)?;
     Ok(Identified::Caller(caller))
 }
 
 pub(crate) fn from_request(
     context: &RequestContext,
-    policy: &Policy,
     body: &BodyCredentials,
     verified: &VerifiedIdentity,
 ) -> Result<Caller, Rejection> {
-    let head = request_head(&context.inbound);
-    Caller::identify(&policy.scope, head.headers, head.query(), body, verified).map_err(Into::into)
+    let (scope, head) = (
+        &context.route().policy.scope,
+        request_head(&context.inbound),
+    );
+    Caller::identify(scope, head.headers, head.query(), body, verified).map_err(Into::into)
 }
 
 /// Returns the request's verified credentials, without waiting for a JWKS refresh. Shadow mode uses
 /// this to avoid delaying requests.
 pub(crate) fn verify_with_cached_keys(
     context: &RequestContext,
-    policy: &Policy,
     body: &BodyCredentials,
 ) -> Result<VerifiedIdentity, Rejection> {
-    let token = match token_to_verify(context, policy, body)? {
+    let token = match token_to_verify(context, body)? {
         Some(UnverifiedToken { token, verifier }) => Some(verifier.verify_cached(token)?),
         None => None,
     };
@@ -148,10 +133,9 @@ struct UnverifiedToken<'a> {
 /// Returns the request's Bearer token, or `None` if the route's `scope` has no `jwt:` entry.
 fn token_to_verify<'a>(
     context: &'a RequestContext,
-    policy: &Policy,
     body: &'a BodyCredentials,
 ) -> Result<Option<UnverifiedToken<'a>>, Rejection> {
-    if !policy.scope.requires_jwt() {
+    if !context.route().policy.scope.requires_jwt() {
         return Ok(None);
     }
 

@@ -63,11 +63,8 @@ pub(super) fn is_enforced(route: &Route, admission: &Admission) -> bool {
 }
 
 /// Returns whether the client has sent a key, valid or not, to a route that enforces.
-pub(super) fn has_enforced_key(
-    context: &RequestContext,
-    route: &Route,
-    admission: &Admission,
-) -> bool {
+pub(super) fn has_enforced_key(context: &RequestContext, admission: &Admission) -> bool {
+    let route = context.route();
     match admission {
         Admission::Protect(key) => !key.is_request_hash(),
         Admission::Passthrough(_) | Admission::Shadow(_) => false,

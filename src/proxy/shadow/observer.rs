@@ -290,7 +290,7 @@ impl Observer {
             }
         };
         let pending_caller = request.identity.caller.map_err(unidentified)?;
-        let resolving = pending_caller.resolve(&self.route, &parsed.credentials);
+        let resolving = pending_caller.resolve(&parsed.credentials);
         let caller = resolving.await.map_err(unidentified)?;
 
         Ok((parsed, caller, upload_time))

@@ -87,11 +87,10 @@ pub(super) fn rejection(
 /// `has_key` is whether the request has a header from which any route reads its key.
 pub(crate) fn unprotected(
     reason: PassthroughReason,
-    route: &Route,
     context: &RequestContext,
     has_key: bool,
 ) -> Cause {
-    let request = &context.inbound.parts;
+    let (request, route) = (&context.inbound.parts, context.route());
     let lists_method = |route: &Route| {
         route.template().is_some() && route.policy.methods.contains(&request.method)
     };
