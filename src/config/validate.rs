@@ -29,6 +29,7 @@ mod scope;
 mod store_section;
 mod telemetry_section;
 mod tls_section;
+mod unlisted_proxy;
 mod upstream_section;
 mod warnings;
 

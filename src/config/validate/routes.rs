@@ -19,7 +19,8 @@ use oncegate_core::{
 
 use super::{
     Credentials, body_credentials, conditions, distinct_values, echo, fixed_operation,
-    json_templates, key_sources, outcome, probe, reference, route_rules, scope, values,
+    json_templates, key_sources, outcome, probe, reference, route_rules, scope, unlisted_proxy,
+    values,
 };
 use crate::config::{
     file::{ConfigFile, Rules},
@@ -217,6 +218,7 @@ fn resolve_policy(
     echo::check(rules, &policy, sink);
     json_templates::check_lookup(rules, &policy, sink);
     body_credentials::check(rules, &policy, sink);
+    unlisted_proxy::check(rules, &policy, file, sink);
     policy
 }
 

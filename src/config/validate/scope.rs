@@ -14,7 +14,6 @@ use crate::{
         sink::Sink,
         value::{Located, later_span},
     },
-    proxy::ListenAddress,
     tls::server::ClientAuth,
 };
 
@@ -29,12 +28,10 @@ fn find_in_scope(
         .find(|entry| is_wanted(&entry.value))
 }
 
-/// Checks that the `jwt:CLAIM`, `trusted-header:NAME` and `client-cert` entries of `scope` fit the
-/// other entries and `[server]`.
+/// Checks that the `jwt:CLAIM` and `client-cert` entries of `scope` fit the others and `[server]`.
 pub(super) fn check_sources(rules: &Rules, file: &ConfigFile, sink: &mut Sink) {
     check_jwt_scope(rules, sink);
     check_issuer_scope(rules, sink);
-    check_trusted_header_scope(rules, file, sink);
     check_client_cert_scope(rules, file, sink);
 }
 
@@ -72,28 +69,6 @@ fn check_issuer_scope(rules: &Rules, sink: &mut Sink) {
         let message = "`iss` alone cannot identify a caller: it is the same for all callers";
         let hint = "add a per-caller claim such as `jwt:sub`";
         sink.error(entry.span.clone(), message).hint(hint);
-    }
-}
-
-fn check_trusted_header_scope(rules: &Rules, file: &ConfigFile, sink: &mut Sink) {
-    let is_trusted_header = |source: &ScopeSource| matches!(source, ScopeSource::TrustedHeader(_));
-    let Some(entry) = find_in_scope(rules, is_trusted_header) else {
-        return;
-    };
-
-    let proxies = &file.server.trusted_proxies;
-    let has_trusted_peers = match file.server.listen.value {
-        ListenAddress::Tcp(_) => !proxies.value.is_empty(),
-        // Peers on a Unix socket are always trusted.
-        ListenAddress::Unix(_) => true,
-    };
-
-    if !has_trusted_peers && !sink.is_invalid(proxies) {
-        let span = later_span(entry.span.as_ref(), proxies.span.as_ref());
-        let message = format!("`{}` requires `server.trusted_proxies`", entry.value);
-        let hint = "in `[server]`, list the proxies that set this header: \
-                    `trusted_proxies = [\"10.0.0.7/32\"]`";
-        sink.error(span, message).hint(hint);
     }
 }
 

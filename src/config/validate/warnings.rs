@@ -81,7 +81,7 @@ fn check_upstream(file: &ConfigFile, sink: &mut Sink) {
 }
 
 /// Returns whether `host` is `localhost` or a loopback address, without a DNS lookup.
-fn is_loopback(host: &str) -> bool {
+pub(super) fn is_loopback(host: &str) -> bool {
     match host.parse::<IpAddr>() {
         Ok(address) => address.is_loopback(),
         Err(_) => host == "localhost",

@@ -19,3 +19,4 @@ mod routing;
 mod streaming;
 mod tls;
 mod tls_credentials;
+mod unlisted_proxy;
