@@ -6,7 +6,7 @@ use http::{
     HeaderMap, HeaderName, HeaderValue,
     header::{self, Entry},
 };
-use oncegate_core::idempotency::PeerKind;
+use oncegate_core::idempotency::{PeerKind, message::request::forwarded_values};
 
 use super::{ClientHop, RewriteError, entry, header_value, join_lines, list, list_members};
 use crate::upstream::{HostPolicy, Settings};
@@ -90,7 +90,9 @@ fn add_lost_values(
             }
             headers.try_insert(name, header_value(value.into())?)?;
         }
-        if settings.forwarded.has_forwarded() && first_parameter(headers, parameter).is_none() {
+        if settings.forwarded.has_forwarded()
+            && forwarded_values(headers, parameter).next().is_none()
+        {
             add_to_last_element(headers, &format!("{parameter}={}", quote_if_needed(value)))?;
         }
     }
@@ -113,22 +115,6 @@ fn add_to_last_element(headers: &mut HeaderMap, pair: &str) -> Result<(), Rewrit
 
     headers.try_insert(header::FORWARDED, header_value(value)?)?;
     Ok(())
-}
-
-/// Returns the first value of `parameter` in `Forwarded`.
-pub(super) fn first_parameter<'a>(headers: &'a HeaderMap, parameter: &str) -> Option<&'a [u8]> {
-    let value_of = |pair: &'a [u8]| {
-        let (start, rest) = pair.trim_ascii().split_at_checked(parameter.len())?;
-        let value = rest.strip_prefix(b"=")?;
-        let ([b'"', value @ .., b'"'] | value) = value;
-        start
-            .eq_ignore_ascii_case(parameter.as_bytes())
-            .then_some(value)
-    };
-
-    let elements = list(headers, header::FORWARDED);
-    let mut pairs = elements.flat_map(|element| element.split(|&byte| byte == b';'));
-    pairs.find_map(value_of)
 }
 
 fn add_x_forwarded(headers: &mut HeaderMap, hop: &ClientHop<'_>) -> Result<(), RewriteError> {

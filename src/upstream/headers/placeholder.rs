@@ -6,10 +6,11 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use http::{HeaderMap, HeaderName, HeaderValue, header};
+use oncegate_core::idempotency::message::request::forwarded_values;
 
 use super::{
     ClientHop, RewriteError,
-    forwarded::{X_FORWARDED_FOR, X_FORWARDED_PROTO, first_parameter, forwarded_element},
+    forwarded::{X_FORWARDED_FOR, X_FORWARDED_PROTO, forwarded_element},
     header_value, list,
 };
 use crate::upstream::ForwardedStyle;
@@ -51,7 +52,7 @@ impl Placeholder {
         let entries = list(received, X_FORWARDED_FOR).take(MAX_ENTRIES).count();
         let scheme = list(received, X_FORWARDED_PROTO)
             .next()
-            .or_else(|| first_parameter(received, "proto"));
+            .or_else(|| forwarded_values(received, "proto").next());
         Some(Self {
             entries: entries.max(1),
             has_real_ip: received.contains_key(X_REAL_IP),

@@ -138,9 +138,9 @@ fn hash_request(
     digest.part(head.method.as_str().as_bytes());
     hash_headers(&mut digest, headers, selectors);
 
-    let (path, query) = split_target(head.target);
+    let (path, query) = head.compared_target();
     digest.part(normalize_authority(head.authority).as_bytes());
-    digest.part(path.as_bytes()).optional(query);
+    digest.part(path).optional(query);
 
     let content_type = ContentType::from_headers(headers);
     content_type.hash_into(&mut digest);
@@ -153,22 +153,6 @@ fn hash_request(
         fingerprint: Fingerprint(digest.finish()),
         body: hashed_as,
     }
-}
-
-/// Returns the path and the query of `target`, as they are compared.
-pub(super) fn split_target(target: &str) -> (&str, Option<&[u8]>) {
-    let (path, query) = match target.split_once('?') {
-        Some((path, query)) => (path, Some(query.as_bytes())),
-        None => (target, None),
-    };
-
-    // The root path keeps its only slash.
-    let trimmed_path = match path.strip_suffix('/') {
-        Some("") | None => path,
-        Some(without_slash) => without_slash,
-    };
-
-    (trimmed_path, query)
 }
 
 pub(super) fn hash_values(digest: &mut Digest, headers: &HeaderMap, name: &HeaderName) {

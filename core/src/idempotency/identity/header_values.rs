@@ -8,7 +8,7 @@ use super::{
     header_names::{SENDER_COOKIE, SESSION_COOKIE},
 };
 use crate::idempotency::{
-    message::request::{split_unquoted, trim_ows},
+    message::request::{forwarded_values, split_unquoted, trim_ows},
     policy::ScopeRules,
 };
 
@@ -19,24 +19,11 @@ pub(super) fn compared_values<'a>(
     headers: &'a HeaderMap,
     name: &HeaderName,
 ) -> Vec<&'a [u8]> {
-    let lines = headers.get_all(name).iter().map(HeaderValue::as_bytes);
     if name != header::FORWARDED || rules.caller_headers.include.contains(name) {
+        let lines = headers.get_all(name).iter().map(HeaderValue::as_bytes);
         return lines.map(trim_ows).collect();
     }
-
-    // Quotes do not protect a separator, so that a client cannot hide what a proxy appends.
-    lines
-        .flat_map(|line| line.split(|byte| b",;".contains(byte)))
-        .filter_map(forwarded_host)
-        .collect()
-}
-
-fn forwarded_host(parameter: &[u8]) -> Option<&[u8]> {
-    const PREFIX: &[u8] = b"host=";
-
-    let (prefix, value) = trim_ows(parameter).split_at_checked(PREFIX.len())?;
-    let ([b'"', host @ .., b'"'] | host) = value;
-    prefix.eq_ignore_ascii_case(PREFIX).then_some(host)
+    forwarded_values(headers, "host").collect()
 }
 
 /// Returns the name and value of each cookie in the session hash, sorted.
@@ -86,13 +73,6 @@ pub(super) fn is_test_credential(value: &[u8]) -> bool {
         return pair.splitn(2, |&byte| byte == b':').any(has_marker);
     }
     has_marker(scheme) || has_marker(credential)
-}
-
-/// Returns a path that a proxy has rewritten, without its query and a trailing slash. The
-/// fingerprint decides whether a retry may change those.
-pub(super) fn original_path(target: &[u8]) -> &[u8] {
-    let path = &target[..memchr::memchr(b'?', target).unwrap_or(target.len())];
-    path.strip_suffix(b"/").unwrap_or(path)
 }
 
 /// Returns the parts of Envoy's `X-Forwarded-Client-Cert` that identify the client.

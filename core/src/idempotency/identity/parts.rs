@@ -9,7 +9,7 @@ use super::{
     caller::{CallerTag, all_cookies},
     coverage::Hash,
     digest::Digest,
-    fingerprint::{ContentType, Fingerprint, hash_values, split_target},
+    fingerprint::{ContentType, Fingerprint, hash_values},
     header_values::compared_values,
     keyring::{HashKey, StoreKey},
     request::{IdentifiedRequest, Selection},
@@ -56,7 +56,7 @@ impl ComparedParts<'_> {
     /// for the name of such a header.
     pub fn checksums(&self, key: &PartsKey, label: impl Fn(&str) -> String) -> String {
         let host = normalize_authority(self.head.authority);
-        let (path, query) = split_target(self.head.target);
+        let (path, query) = self.head.compared_target();
 
         let mut content_type = Digest::new(DOMAIN);
         ContentType::from_headers(self.head.headers).hash_into(&mut content_type);
@@ -64,7 +64,7 @@ impl ComparedParts<'_> {
         let mut checksums = vec![
             self.checksum(key, "request", Some(&self.fingerprint.0)),
             self.checksum(key, "host", Some(host.as_bytes())),
-            self.checksum(key, "path", Some(path.as_bytes())),
+            self.checksum(key, "path", Some(path)),
             self.checksum(key, "query", query),
             self.checksum(key, "content-type", Some(&content_type.finish())),
             self.checksum(key, "caller", Some(&self.caller.0)),

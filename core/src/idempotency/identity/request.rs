@@ -9,13 +9,16 @@ use super::{
     coverage::Hash,
     digest::Digest,
     header_names::{Kind, Name, digest_of_lists, is_common, names_host},
-    header_values::{certificate_identity, compared_values, original_path, session_cookies},
+    header_values::{certificate_identity, compared_values, session_cookies},
     key::IdempotencyKey,
     keyring::HashKey,
     other_headers::{DOMAIN, HeaderHash, OtherHeaders},
     received::ReceivedRequest,
 };
-use crate::idempotency::{message::request::trim_ows, policy::Policy};
+use crate::idempotency::{
+    message::request::{split_target, trim_ows},
+    policy::Policy,
+};
 
 /// Frozen: see `docs/upgrading.md`.
 const TEST_MODE_DOMAIN: &str = "oncegate/test-mode/v1";
@@ -122,7 +125,10 @@ impl<'a> IdentifiedRequest<'a> {
                 compared_values(&self.policy.scope, sent, name)
             }
             "x-forwarded-client-cert" => lines.flat_map(certificate_identity).collect(),
-            _ if Name::new(name).is(Kind::OriginalPath) => lines.map(original_path).collect(),
+            // The fingerprint decides whether a retry may change the query or a trailing slash.
+            _ if Name::new(name).is(Kind::OriginalPath) => {
+                lines.map(|line| split_target(line).0).collect()
+            }
             _ => lines.collect(),
         };
 

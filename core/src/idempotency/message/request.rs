@@ -30,6 +30,20 @@ impl<'a> RequestHead<'a> {
     pub fn query(&self) -> &'a str {
         self.target.split_once('?').map_or("", |(_, query)| query)
     }
+
+    /// Returns the path and the query, as they are compared. The root path keeps its only slash.
+    pub(crate) fn compared_target(&self) -> (&'a [u8], Option<&'a [u8]>) {
+        match split_target(self.target.as_bytes()) {
+            (b"", query) if self.target.starts_with('/') => (b"/", query),
+            parts => parts,
+        }
+    }
+}
+
+/// Returns the path of `target` without one trailing slash, and its query.
+pub(crate) fn split_target(target: &[u8]) -> (&[u8], Option<&[u8]>) {
+    let (path, query) = target.split_at(memchr::memchr(b'?', target).unwrap_or(target.len()));
+    (path.trim_suffix(b"/"), query.get(1..))
 }
 
 /// The error for a value that occurs more than once. That is ambiguous, because applications may
@@ -73,6 +87,23 @@ pub fn list_members(value: &HeaderValue) -> impl Iterator<Item = &[u8]> {
 /// Returns the members of all lines of the header `name`.
 pub fn list(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &[u8]> {
     headers.get_all(name).into_iter().flat_map(list_members)
+}
+
+/// Returns the values of `parameter` in `Forwarded` (RFC 7239). Quotes do not protect a separator,
+/// so that a client cannot hide what a proxy appends.
+pub fn forwarded_values<'a>(
+    headers: &'a HeaderMap,
+    parameter: &str,
+) -> impl Iterator<Item = &'a [u8]> {
+    let elements = list(headers, header::FORWARDED);
+    let pairs = elements.flat_map(|element| element.split(|&byte| byte == b';'));
+
+    pairs.filter_map(move |pair| {
+        let (name, rest) = trim_ows(pair).split_at_checked(parameter.len())?;
+        let ([b'"', value @ .., b'"'] | value) = rest.strip_prefix(b"=")?;
+        name.eq_ignore_ascii_case(parameter.as_bytes())
+            .then_some(value)
+    })
 }
 
 /// Returns what precedes a value's parameters, such as `text/xml` in `text/xml; charset=utf-8`.
