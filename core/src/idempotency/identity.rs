@@ -17,4 +17,5 @@ pub mod other_headers;
 pub mod parts;
 pub mod received;
 pub mod request;
+pub mod selection;
 pub mod stamp;

@@ -39,14 +39,12 @@ pub use self::{
     role::compared_headers,
     verified::{ClaimValue, ClientCertificate, UpstreamIdentity, VerifiedIdentity, VerifiedToken},
 };
+pub(super) use self::{
+    credential::is_jwt_or_signature, proof::Sharing, role::is_replaced_by_verified_id,
+};
 use self::{
     credential::{Credential, ScopeValue, scope_values},
     jwt::{Issuer, stable_issuer},
-};
-pub(super) use self::{
-    credential::{cookies, is_jwt_or_signature},
-    proof::Sharing,
-    role::is_replaced_by_verified_id,
 };
 use super::{
     digest::Digest, header_values::compared_values, key::IdempotencyKey, keyring::HashKey,

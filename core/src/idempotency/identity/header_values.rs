@@ -3,12 +3,9 @@
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 
-use super::{
-    caller::cookies,
-    header_names::{SENDER_COOKIE, SESSION_COOKIE},
-};
+use super::header_names::{SENDER_COOKIE, SESSION_COOKIE};
 use crate::idempotency::{
-    message::request::{forwarded_values, split_unquoted, trim_ows},
+    message::request::{cookies, forwarded_values, split_unquoted, trim_ows},
     policy::ScopeRules,
 };
 

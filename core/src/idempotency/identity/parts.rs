@@ -12,7 +12,8 @@ use super::{
     fingerprint::{ContentType, Fingerprint, hash_values},
     header_values::compared_values,
     keyring::{HashKey, StoreKey},
-    request::{IdentifiedRequest, Selection},
+    request::IdentifiedRequest,
+    selection::Selection,
 };
 use crate::idempotency::{RequestHead, message::request::normalize_authority, policy::Policy};
 

@@ -106,6 +106,27 @@ pub fn forwarded_values<'a>(
     })
 }
 
+pub(crate) struct Cookie<'a> {
+    pub(crate) name: &'a [u8],
+    pub(crate) value: &'a [u8],
+}
+
+/// Returns the cookies in all `Cookie` headers (RFC 6265 §4.2).
+///
+/// A name without `=`, or with whitespace before `=`, counts too. Some servers accept those forms,
+/// so a repetition must not go undetected.
+pub(crate) fn cookies(headers: &HeaderMap) -> impl Iterator<Item = Cookie<'_>> {
+    let lines = headers.get_all(header::COOKIE).iter();
+    let pairs = lines.flat_map(|line| line.as_bytes().split(|&byte| byte == b';'));
+
+    pairs.map(|pair| {
+        let mut halves = trim_ows(pair).splitn(2, |&byte| byte == b'=');
+        let name = trim_ows(halves.next().unwrap_or_default());
+        let value = halves.next().unwrap_or_default();
+        Cookie { name, value }
+    })
+}
+
 /// Returns what precedes a value's parameters, such as `text/xml` in `text/xml; charset=utf-8`.
 pub fn without_parameters(value: &[u8]) -> &[u8] {
     let first_piece = value.split(|&byte| byte == b';').next();

@@ -13,7 +13,7 @@ use super::{
 use crate::idempotency::{
     message::{
         FieldSource, Message,
-        request::{at_most_one, single_header, trim_ows},
+        request::{at_most_one, cookies, single_header, trim_ows},
     },
     policy::{ScopeRules, ScopeSource},
 };
@@ -247,27 +247,6 @@ fn single_parameter(
         Ok(value) => Ok(value.map(String::into_bytes)),
         Err(_) => Err(CallerError::AmbiguousCredential),
     }
-}
-
-pub(crate) struct Cookie<'a> {
-    pub(crate) name: &'a [u8],
-    pub(crate) value: &'a [u8],
-}
-
-/// Returns the cookies in all `Cookie` headers (RFC 6265 §4.2).
-///
-/// A name without `=`, or with whitespace before `=`, counts too. Some servers accept those forms,
-/// so a repetition must not go undetected.
-pub(crate) fn cookies(headers: &HeaderMap) -> impl Iterator<Item = Cookie<'_>> {
-    let lines = headers.get_all(header::COOKIE).iter();
-    let pairs = lines.flat_map(|line| line.as_bytes().split(|&byte| byte == b';'));
-
-    pairs.map(|pair| {
-        let mut halves = trim_ows(pair).splitn(2, |&byte| byte == b'=');
-        let name = trim_ows(halves.next().unwrap_or_default());
-        let value = halves.next().unwrap_or_default();
-        Cookie { name, value }
-    })
 }
 
 /// Returns the value of a cookie, and fails if it is repeated in any `Cookie` header.

@@ -1,10 +1,12 @@
 mod sender;
 
+use http::HeaderMap;
+
 use super::*;
 use crate::idempotency::{
-    PeerKind, StoreKey,
+    Caller, HashKey, IdempotencyKey, PeerKind, Policy, ReceivedRequest, StoreKey,
     identity::{
-        caller::{UpstreamIdentity, VerifiedIdentity},
+        caller::{BodyCredentials, UpstreamIdentity, VerifiedIdentity},
         coverage::Exemption,
         other_headers::Difference,
     },
