@@ -58,7 +58,7 @@ const TABLE: &[Row] = &[
 type Row = (Kind, Place, &'static [&'static str], Condition);
 
 /// What a name suggests about its header.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumCount, strum::IntoStaticStr)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumCount)]
 pub enum Kind {
     /// It has the host name that the client used, which may select a tenant.
     Host,
@@ -98,8 +98,34 @@ pub enum Kind {
     Signature,
 }
 
+impl Kind {
+    /// Records store a [digest](digest_of_lists) of these names, so they must never change.
+    fn stored_name(self) -> &'static str {
+        match self {
+            Self::Host => "Host",
+            Self::Tenant => "Tenant",
+            Self::Credential => "Credential",
+            Self::PerRequest => "PerRequest",
+            Self::Client => "Client",
+            Self::MethodOverride => "MethodOverride",
+            Self::Operation => "Operation",
+            Self::Tool => "Tool",
+            Self::Csrf => "Csrf",
+            Self::User => "User",
+            Self::DryRun => "DryRun",
+            Self::Ignored => "Ignored",
+            Self::NeverIgnored => "NeverIgnored",
+            Self::StableUser => "StableUser",
+            Self::Certificate => "Certificate",
+            Self::OriginalPath => "OriginalPath",
+            Self::Validation => "Validation",
+            Self::Signature => "Signature",
+        }
+    }
+}
+
 /// Where a name must have a text.
-#[derive(Clone, Copy, strum::IntoStaticStr)]
+#[derive(Clone, Copy)]
 enum Place {
     Whole,
     /// The whole name, with `_` for any `-`.
@@ -114,6 +140,22 @@ enum Place {
     LastLetters,
     /// At the end of those, or before one of the [`QUALIFIERS`] there.
     Ending,
+}
+
+impl Place {
+    /// Records store a [digest](digest_of_lists) of these names, so they must never change.
+    fn stored_name(self) -> &'static str {
+        match self {
+            Self::Whole => "Whole",
+            Self::Alias => "Alias",
+            Self::Start => "Start",
+            Self::Anywhere => "Anywhere",
+            Self::LastWords => "LastWords",
+            Self::Letters => "Letters",
+            Self::LastLetters => "LastLetters",
+            Self::Ending => "Ending",
+        }
+    }
 }
 
 /// What a row requires of the request, besides the name.
@@ -492,7 +534,7 @@ pub(super) fn digest_of_lists() -> Digest {
                 Beside(other) => ("beside", slice::from_ref(other)),
             };
 
-            let labels = [kind.into(), place.into(), label];
+            let labels = [kind.stored_name(), place.stored_name(), label];
             for list in [&labels, *texts, arguments] {
                 digest.list(list.iter().map(|text| text.as_bytes()));
             }
