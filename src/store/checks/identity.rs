@@ -61,16 +61,19 @@ const _: () = assert!(READ_VALIDITY.as_millis() < NOTICE_TIME.as_millis());
 const IF_MISSING: Option<&[u8]> = None;
 
 /// How far `oncegate migrate` has got with moving the records away. Any mark stops all instances
-/// from using the store.
+/// from using the store. Stores hold its names, so they must never change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "state", rename_all = "snake_case")]
+#[serde(tag = "state")]
 pub(in crate::store) enum Mark {
     /// A run of the command is copying the records, or has failed. `run` is its random ID, and no
     /// other run can make this mark final.
+    #[serde(rename = "copying")]
     Copying { run: String },
     /// The store lost records while it was marked, so no run can succeed.
+    #[serde(rename = "records_lost")]
     RecordsLost,
     /// All records are in the store that has this ID.
+    #[serde(rename = "final")]
     Final { destination: String },
 }
 
