@@ -6,7 +6,7 @@ use oncegate_core::{
 };
 use toml::{Spanned, de::DeValue};
 
-use super::{interpolate::Interpolated, sink::Sink};
+use super::sink::{Interpolated, Sink};
 
 /// The ID settings whose values are free text. A route's are named without a section. The other ID
 /// settings choose among fixed words, such as `true`, which messages need for other purposes.

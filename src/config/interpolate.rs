@@ -15,7 +15,7 @@ use oncegate_core::routes::Expansion;
 use toml::{Spanned, de::DeValue};
 
 use super::{
-    sink::Sink,
+    sink::{Interpolated, Sink},
     value::{ParseError, Span},
 };
 use crate::file_error;
@@ -152,13 +152,6 @@ impl Template {
             Err(failure) => Err(failure.error),
         }
     }
-}
-
-/// A string whose references have been expanded.
-pub(super) struct Interpolated {
-    pub(super) whole: Expansion,
-    /// Each `${…}` reference and its value. It is empty if every `${` was escaped as `$${`.
-    pub(super) references: Vec<Expansion>,
 }
 
 #[derive(Debug)]

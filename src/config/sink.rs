@@ -5,14 +5,23 @@ use std::{
     sync::Arc,
 };
 
-use oncegate_core::{idempotency::policy::AuthorizeRequest, routes::Expansions};
+use oncegate_core::{
+    idempotency::policy::AuthorizeRequest,
+    routes::{Expansion, Expansions},
+};
 use toml::{Spanned, de::DeValue};
 
 use super::{
     diagnostic::{Diagnostic, Severity, Source},
-    interpolate::Interpolated,
     value::{Located, ParseError, Span, ValueError},
 };
+
+/// A string whose references have been expanded.
+pub(super) struct Interpolated {
+    pub(super) whole: Expansion,
+    /// Each `${…}` reference and its value. It is empty if every `${` was escaped as `$${`.
+    pub(super) references: Vec<Expansion>,
+}
 
 /// The diagnostics so far, and what later steps need to know to avoid repeating an error or
 /// revealing a secret.

@@ -5,6 +5,7 @@
 pub mod condition;
 pub mod json_template;
 mod key_rules;
+mod placeholder;
 pub mod probe_plan;
 pub mod response_conditions;
 pub mod risk;

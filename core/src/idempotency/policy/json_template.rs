@@ -7,7 +7,7 @@ use std::{fmt, ops::Range};
 
 use serde_json::{Map, Value};
 
-use super::probe_plan::Placeholder;
+use super::placeholder::Placeholder;
 use crate::idempotency::message::ParseSourceError;
 
 /// A JSON object with placeholders. `Display` writes it as compact JSON with sorted members. That

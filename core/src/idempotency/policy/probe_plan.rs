@@ -6,7 +6,8 @@ use std::{collections::HashSet, time::Duration};
 
 use http::StatusCode;
 
-pub use self::template::{Placeholder, ProbePath, Template, Values, escape};
+pub use self::template::{ProbePath, Template, Values, escape};
+pub use super::placeholder::Placeholder;
 use super::{
     StatusPattern,
     json_template::{JsonTemplate, json_string},

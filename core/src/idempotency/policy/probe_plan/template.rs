@@ -5,7 +5,7 @@ use std::fmt;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
-use crate::idempotency::message::{FieldSource, JsonPointer, ParseSourceError};
+use crate::idempotency::policy::placeholder::Placeholder;
 
 /// Percent-encodes all but the unreserved characters (RFC 3986 §2.3).
 pub fn escape(value: &str) -> String {
@@ -15,45 +15,6 @@ pub fn escape(value: &str) -> String {
         .remove(b'_')
         .remove(b'~');
     utf8_percent_encode(value, ESCAPED).to_string()
-}
-
-/// A name in braces, which a [`Template`] replaces with a value.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Placeholder {
-    /// `{key}`: the idempotency key.
-    Key,
-    /// `{record_id}`: the record ID, which the upstream receives in `Idempotency-Record-Id`.
-    RecordId,
-    /// `{stamp}`: the record's [stamp](crate::idempotency::identity::stamp).
-    Stamp,
-    /// `{since}`: shortly before the record's first attempt (`probe::verdict::since`), in RFC 3339
-    /// format.
-    Since,
-    /// `{NAME}`: a parameter of the route's path.
-    Parameter(String),
-    /// A field, such as `{json:/POINTER}` or `{header:NAME}`: a value in the request.
-    Field(FieldSource),
-    /// `{result:/POINTER}`: for a probe that searches a list, a value in the element that it found.
-    Result(JsonPointer),
-}
-
-impl Placeholder {
-    pub(crate) fn parse(name: &str) -> Result<Self, ParseSourceError> {
-        if let Some(pointer) = name.strip_prefix("result:") {
-            return JsonPointer::parse(pointer).map(Self::Result);
-        }
-        if name.contains(':') {
-            return name.parse().map(Self::Field);
-        }
-
-        Ok(match name {
-            "key" => Self::Key,
-            "record_id" => Self::RecordId,
-            "stamp" => Self::Stamp,
-            "since" => Self::Since,
-            _ => Self::Parameter(name.to_owned()),
-        })
-    }
 }
 
 /// A function that returns the value of a placeholder, or `None` if it is missing or unreadable.
