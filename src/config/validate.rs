@@ -33,7 +33,12 @@ mod unlisted_proxy;
 mod upstream_section;
 mod warnings;
 
-use std::{collections::BTreeMap, path::Path, sync::Arc};
+use std::{
+    collections::{BTreeMap, HashSet},
+    hash::Hash,
+    path::Path,
+    sync::Arc,
+};
 
 use oncegate_core::routes::{Overlaps, RouteTable};
 
@@ -150,19 +155,15 @@ fn values<T: Clone>(entries: &[Located<T>]) -> Vec<T> {
     entries.iter().map(|entry| entry.value.clone()).collect()
 }
 
-fn distinct_values<T: Clone + PartialEq>(list: &List<T>) -> Vec<T> {
+fn distinct_values<T: Clone + Eq + Hash>(list: &List<T>) -> Vec<T> {
     distinct(list.value.iter().map(|entry| &entry.value))
 }
 
 /// Keeps the first occurrence of each value.
-fn distinct<'v, T: Clone + PartialEq + 'v>(all: impl IntoIterator<Item = &'v T>) -> Vec<T> {
-    let mut unique = Vec::new();
-    for value in all {
-        if !unique.contains(value) {
-            unique.push(value.clone());
-        }
-    }
-    unique
+fn distinct<'v, T: Clone + Eq + Hash + 'v>(all: impl IntoIterator<Item = &'v T>) -> Vec<T> {
+    let mut seen = HashSet::new();
+    let first = all.into_iter().filter(|value| seen.insert(*value));
+    first.cloned().collect()
 }
 
 /// Returns the client settings of each `probe.upstream` that is in use, by its URL. They have the

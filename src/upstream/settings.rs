@@ -65,7 +65,7 @@ pub struct Origin {
 }
 
 /// One entry of `upstream.url`.
-#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, derive_more::Display)]
 pub enum Target {
     /// `http://host:port`.
     #[display("http://{}", self.authority())]

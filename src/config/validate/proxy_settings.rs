@@ -1,9 +1,6 @@
 //! Builds the proxy's settings, mainly from `[server]`, `[limits]` and `[cors]`.
 
-use std::{
-    collections::{BTreeMap, HashSet},
-    path::Path,
-};
+use std::{collections::BTreeMap, path::Path};
 
 use bytes::Bytes;
 use http::HeaderName;
@@ -12,7 +9,7 @@ use oncegate_core::{
     routes::Route,
 };
 
-use super::{cors_section, fields::header_of, tls_section, values};
+use super::{cors_section, distinct, fields::header_of, tls_section, values};
 use crate::{
     config::{file::ConfigFile, sink::Sink, value::Located},
     proxy::{self, ListenAddress},
@@ -32,7 +29,7 @@ pub(super) fn resolve(
     let limits = &file.limits;
 
     let tls = tls_section::resolve_server(&server.tls, base_dir, sink);
-    let key_headers = distinct_names(routes.iter().flat_map(|route| route.policy.key.headers()));
+    let key_headers = distinct(routes.iter().flat_map(|route| route.policy.key.headers()));
     let cors = cors_section::resolve(&file.cors, with_cancel_header(key_headers.clone()), sink);
 
     proxy::Settings {
@@ -76,13 +73,6 @@ fn error_page(setting: &Located<Option<String>>, sink: &mut Sink) -> Option<Byte
     Some(page.into())
 }
 
-/// Keeps the first occurrence of each name. Each of thousands of routes can have its own.
-fn distinct_names<'n>(names: impl IntoIterator<Item = &'n HeaderName>) -> Vec<HeaderName> {
-    let mut seen = HashSet::new();
-    let first = names.into_iter().filter(|name| seen.insert(*name));
-    first.cloned().collect()
-}
-
 fn trusted_headers(routes: &[&Route]) -> Vec<HeaderName> {
     let mut names = Vec::new();
     for source in routes.iter().flat_map(|route| &route.policy.scope.sources) {
@@ -90,7 +80,7 @@ fn trusted_headers(routes: &[&Route]) -> Vec<HeaderName> {
             names.push(name);
         }
     }
-    distinct_names(names)
+    distinct(names)
 }
 
 /// These headers are removed from trailers, which an upstream may merge into the headers.
@@ -100,7 +90,7 @@ fn key_and_scope_headers(routes: &[&Route]) -> Vec<HeaderName> {
         names.extend(policy.scope.sources.iter().filter_map(header_of));
         names.extend(policy.key.headers());
     }
-    distinct_names(names)
+    distinct(names)
 }
 
 fn with_cancel_header(mut names: Vec<HeaderName>) -> Vec<HeaderName> {

@@ -14,7 +14,7 @@ use crate::idempotency::message::{
 /// A test of one field of a request or response.
 ///
 /// `FromStr` and `Display` use the configuration syntax.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Condition {
     /// The field to test.
     pub field: FieldSource,
@@ -23,7 +23,7 @@ pub struct Condition {
 }
 
 /// The form of a [`Condition`]. A value is never empty, and is compared exactly.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Test {
     /// `FIELD`. A JSON `null`, `false` or `[]` does not count as present.
     Present,

@@ -104,7 +104,7 @@ impl Preset {
 
 /// A set of statuses in the configuration. If patterns overlap, the most specific one wins.
 /// `FromStr` and `Display` use the configuration syntax.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, derive_more::Display)]
 pub enum StatusPattern {
     /// One status.
     Exact(u16),

@@ -1,6 +1,9 @@
 //! The regular expression in a condition such as `json:/method~=pay|refund`.
 
-use std::sync::Arc;
+use std::{
+    hash::{Hash, Hasher},
+    sync::Arc,
+};
 
 use regex_automata::{meta::Regex, nfa::thompson::WhichCaptures};
 use regex_syntax::{
@@ -104,6 +107,12 @@ impl PartialEq for Pattern {
 }
 
 impl Eq for Pattern {}
+
+impl Hash for Pattern {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.source.hash(state);
+    }
+}
 
 #[cfg(test)]
 mod tests {
