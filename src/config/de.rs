@@ -5,6 +5,7 @@
 use std::sync::LazyLock;
 
 use serde::de::{DeserializeOwned, IntoDeserializer};
+use serde_json::Value;
 use toml::{
     Spanned,
     de::{DeTable, DeValue, Error},
@@ -12,13 +13,10 @@ use toml::{
 
 use super::{
     file::{ConfigFile, Route},
-    schema::{SCHEMA, defaults_schema, defaults_toml, route_schema},
+    schema::{SCHEMA, defaults_schema, defaults_toml, route_schema, with_type},
     sink::Sink,
     value::NO_SPAN,
 };
-
-/// The tables whose keys the user chooses. Each replaces the inherited table as a whole.
-const REPLACING_TABLES: [&str; 5] = ["match", "from_body", "body", "response", "error_json"];
 
 /// Returns a configuration in which every key has its built-in default.
 pub(super) fn default_file() -> ConfigFile {
@@ -33,7 +31,7 @@ pub(super) fn default_file() -> ConfigFile {
 pub(super) fn deserialize_file(root: &DeValue<'_>, sink: &mut Sink) -> Result<ConfigFile, Error> {
     let mut sections = root.as_table().cloned().unwrap_or_default();
     sections.remove("route");
-    let sections = merge(&sections, &FILE_DEFAULTS, sink);
+    let sections = merge(&sections, &FILE_DEFAULTS, &SCHEMA, sink);
     let mut file: ConfigFile = deserialize(sections.clone())?;
 
     // A route inherits `[defaults]`, and the built-in defaults of the keys that only routes have.
@@ -48,7 +46,7 @@ pub(super) fn deserialize_file(root: &DeValue<'_>, sink: &mut Sink) -> Result<Co
         reject_extension_of_preset(table, &inherited, sink);
 
         // `#[serde(flatten)]` loses spans, so each part is deserialized by itself.
-        let (rules, selector) = merge(table, &inherited, sink)
+        let (rules, selector) = merge(table, &inherited, route_schema(), sink)
             .into_iter()
             .partition(|(key, _)| rule_keys.get(&**key.get_ref()).is_some());
         file.routes.push(Route {
@@ -66,9 +64,10 @@ fn deserialize<T: DeserializeOwned>(table: DeTable<'_>) -> Result<T, Error> {
 
 /// Returns `base`, overridden by the values of `table` that are not rejected.
 ///
-/// Nested tables are merged key by key. A list with a rejected element is dropped as a whole,
-/// because validation would otherwise complain about a list that the user never wrote.
-fn merge<'i>(table: &DeTable<'i>, base: &DeTable<'i>, sink: &Sink) -> DeTable<'i> {
+/// Nested tables are merged key by key, unless the user chooses their keys, as in `probe.match`. A
+/// list with a rejected element is dropped as a whole, because validation would otherwise complain
+/// about a list that the user never wrote.
+fn merge<'i>(table: &DeTable<'i>, base: &DeTable<'i>, schema: &Value, sink: &Sink) -> DeTable<'i> {
     let mut merged = base.clone();
     for (key, written) in table {
         let inherited = base.get(key).map(Spanned::get_ref);
@@ -76,10 +75,12 @@ fn merge<'i>(table: &DeTable<'i>, base: &DeTable<'i>, sink: &Sink) -> DeTable<'i
         let value = if let DeValue::Table(nested) = written.get_ref()
             && !sink.rejected.contains(&written.span())
         {
+            let forms = &schema["properties"][&**key.get_ref()];
+            let schema = with_type(forms, "object").unwrap_or(forms);
             let base = inherited
                 .and_then(DeValue::as_table)
-                .filter(|_| !REPLACING_TABLES.contains(&&**key.get_ref()));
-            DeValue::Table(merge(nested, base.unwrap_or(&DeTable::new()), sink))
+                .filter(|_| schema.get("additionalProperties").is_none());
+            DeValue::Table(merge(nested, base.unwrap_or(&DeTable::new()), schema, sink))
         } else if !sink.has_rejected_part(written) {
             written.get_ref().clone()
         } else if let Some(inherited) = inherited {
@@ -135,7 +136,7 @@ static FILE_DEFAULTS: LazyLock<DeTable<'static>> = LazyLock::new(|| defaults(&SC
 static ROUTE_DEFAULTS: LazyLock<DeTable<'static>> = LazyLock::new(|| defaults(route_schema()));
 
 /// Returns the defaults of `schema`. It leaks their text, so it is only for a `static`.
-fn defaults(schema: &serde_json::Value) -> DeTable<'static> {
+fn defaults(schema: &Value) -> DeTable<'static> {
     let text = defaults_toml(schema).leak();
     let mut table = DeTable::parse(text)
         .expect("the defaults are valid TOML")
