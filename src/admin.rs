@@ -41,7 +41,7 @@ use oncegate_core::{
         protocol::operator::ResponseRule,
         record::{Record, RouteName},
     },
-    routes::{Expansions, Route, RouteTable},
+    routes::{Route, RouteTable},
 };
 use serde_json::{Value, json};
 use tokio::{
@@ -197,10 +197,7 @@ impl Admin {
         self.readiness_check
             .configure(has_protected_routes, verifier);
 
-        let route_descriptions: Vec<_> = routes
-            .all()
-            .map(|route| describe_route(route, &routes.expansions))
-            .collect();
+        let route_descriptions: Vec<_> = routes.all().map(describe_route).collect();
         let configuration = json!({
             "store": {
                 "kind": store.location.kind(),
@@ -273,7 +270,7 @@ impl Admin {
     }
 }
 
-fn describe_route(route: &Route, expansions: &Expansions) -> Value {
+fn describe_route(route: &Route) -> Value {
     let methods: Vec<_> = route
         .policy
         .methods
@@ -285,7 +282,7 @@ fn describe_route(route: &Route, expansions: &Expansions) -> Value {
         "name": route.name.to_string(),
         "mode": route.policy.mode.as_str(),
         "methods": methods,
-        "host": route.matcher.host.as_ref().map(|host| expansions.conceal(&host.to_string())),
+        "host": route.matcher.host.as_ref().map(ToString::to_string),
         "path": route.template(),
     })
 }

@@ -280,7 +280,6 @@ fn deserialize(
     sink: &mut Sink,
 ) -> Option<ConfigFile> {
     interpolate::interpolate(root, context, sink);
-    sink.expansions = expansions::find(root.get_ref(), sink);
     comma_list::expand(root.get_mut());
     structure::check(root, sink);
 

@@ -400,7 +400,7 @@ impl Proxy {
             fingerprint: claim.fingerprint,
             caller: claim.caller,
         };
-        let label = |name: &str| config.routes.expansions.conceal_header(name).to_owned();
+        let label = |name: &str| config.routes.expansions.name(name);
 
         tracing::debug!(
             record_id = %claim.id, route = %route.name,

@@ -80,10 +80,6 @@ pub(crate) async fn run_checks(settings: &Settings) -> CheckResults {
     findings.push(check_fd_limit(settings));
     findings.push(check_admin(settings));
 
-    for finding in &mut findings {
-        finding.message = settings.routes.expansions.conceal(&finding.message);
-    }
-
     CheckResults {
         findings,
         is_store_reachable,
@@ -181,7 +177,7 @@ async fn check_forward_auth(settings: &Settings) -> Vec<Finding> {
         if let Some(auth) = &route.policy.scope.forward_auth
             && route.policy.mode != Mode::Off
         {
-            let pattern = route.matcher.host.as_ref().map(ToString::to_string);
+            let pattern = route.matcher.host.as_deref().map(ToString::to_string);
             let host = pattern
                 .filter(|host| !host.starts_with('*'))
                 .or_else(|| public_origin.map(|origin| origin.authority.to_string()));
@@ -204,7 +200,9 @@ async fn check_forward_auth(settings: &Settings) -> Vec<Finding> {
             name += &format!(" of route `{}`", first_route.name);
         }
         if !host.is_empty() {
-            name += &format!(" on {host}");
+            let own = first_route.matcher.host.as_ref();
+            let own = own.filter(|own| own.expanded().to_string() == host);
+            name += &format!(" on {}", own.map_or(host, ToString::to_string));
         }
 
         findings.push(match lookup {

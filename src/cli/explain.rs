@@ -9,7 +9,10 @@ mod request;
 
 use std::path::PathBuf;
 
-use oncegate_core::idempotency::{RequestHead, WallMillis, probe::verdict};
+use oncegate_core::{
+    idempotency::{RequestHead, WallMillis, probe::verdict},
+    routes::Replacer,
+};
 
 use self::{
     decision::{Decision, Outcome},
@@ -92,7 +95,7 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
 
     let (decision, outcome) = Decision::make(&request);
     let explanation = explanation::describe(&decision, &outcome);
-    let explanation_exit = output::print(&loaded.settings.routes.expansions.conceal(&explanation));
+    let explanation_exit = output::print(&explanation);
     if !args.probe {
         return Ok(explanation_exit);
     }
@@ -133,16 +136,13 @@ fn send_probe(args: &Args, decision: &Decision<'_>, identity: &Identity) -> Resu
         steps.push(conclusion.clone());
     }
 
+    // A step may quote the request, and a response that repeats the probe.
+    let replacer = Replacer::new(settings.routes.expansions.values.values().flatten());
+
     let mut text = String::new();
     for step in &steps {
         // A step may quote a response of several lines.
-        let line = printable(
-            &settings
-                .routes
-                .expansions
-                .conceal(step)
-                .replace(char::is_whitespace, " "),
-        );
+        let line = printable(&replacer.replace(step).replace(char::is_whitespace, " "));
 
         // The padding aligns the step with the values in the explanation above it.
         text += &format!("probe        {line}\n");
@@ -151,6 +151,6 @@ fn send_probe(args: &Args, decision: &Decision<'_>, identity: &Identity) -> Resu
 
     match result {
         Ok(_) => Ok(printed),
-        Err(reason) => Err(CliError::failed(reason)),
+        Err(reason) => Err(CliError::failed(replacer.replace(&reason))),
     }
 }

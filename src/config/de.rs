@@ -5,14 +5,14 @@
 use std::sync::LazyLock;
 
 use serde::de::{DeserializeOwned, IntoDeserializer};
-use serde_json::Value;
+use serde_json::{Value, json};
 use toml::{
     Spanned,
     de::{DeTable, DeValue, Error},
 };
 
 use super::{
-    file::{ConfigFile, Route},
+    file::{ConfigFile, Route, Rules},
     schema::{SCHEMA, defaults_schema, defaults_toml, route_schema, with_type},
     sink::Sink,
     value::NO_SPAN,
@@ -33,6 +33,8 @@ pub(super) fn deserialize_file(root: &DeValue<'_>, sink: &mut Sink) -> Result<Co
     sections.remove("route");
     let sections = merge(&sections, &FILE_DEFAULTS, &SCHEMA, sink);
     let mut file: ConfigFile = deserialize(sections.clone())?;
+    let defaults = root.get("defaults").map(|table| sink.unexpanded(table));
+    file.defaults.written = defaults.unwrap_or(json!({})).to_string().into();
 
     // A route inherits `[defaults]`, and the built-in defaults of the keys that only routes have.
     let mut inherited: DeTable<'_> = ROUTE_DEFAULTS.clone();
@@ -42,7 +44,10 @@ pub(super) fn deserialize_file(root: &DeValue<'_>, sink: &mut Sink) -> Result<Co
 
     file.routes.reserve_exact(routes(root).count());
     let rule_keys = &defaults_schema()["properties"];
-    for table in routes(root).filter_map(|route| route.get_ref().as_table()) {
+    for route in routes(root) {
+        let Some(table) = route.get_ref().as_table() else {
+            continue;
+        };
         reject_extension_of_preset(table, &inherited, sink);
 
         // `#[serde(flatten)]` loses spans, so each part is deserialized by itself.
@@ -51,7 +56,10 @@ pub(super) fn deserialize_file(root: &DeValue<'_>, sink: &mut Sink) -> Result<Co
             .partition(|(key, _)| rule_keys.get(&**key.get_ref()).is_some());
         file.routes.push(Route {
             selector: deserialize(selector)?,
-            rules: deserialize(rules)?,
+            rules: Rules {
+                written: sink.unexpanded(route).to_string().into(),
+                ..deserialize(rules)?
+            },
         });
     }
 

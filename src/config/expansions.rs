@@ -1,143 +1,146 @@
-//! Finds what `${…}` has put in the ID settings, so that no message prints it.
+//! Collects what `${…}` has put in the text settings, and keeps it out of diagnostics.
+//!
+//! The schema marks these settings with two keywords:
+//!
+//! - `x-text` is `"name"` for a setting that names a header, field, host or path, and otherwise
+//!   `"value"`.
+//! - `x-stored-as` is the setting's frozen name in the stored ID settings.
+
+use std::collections::HashMap;
 
 use oncegate_core::{
-    idempotency::{policy::json_template::json_string, record::reference},
-    routes::{Expansion, Expansions},
+    idempotency::policy::json_template::json_string,
+    routes::{Expansion, Expansions, Replacer},
 };
+use serde_json::Value;
 use toml::{Spanned, de::DeValue};
 
-use super::sink::{Interpolated, Sink};
+use super::value::Span;
 
-/// The ID settings whose values are free text. A route's are named without a section. The other ID
-/// settings choose among fixed words, such as `true`, which messages need for other purposes.
-const TEXT_SETTINGS: [&str; 15] = [
-    "caller_headers.from_body",
-    "fingerprint.headers",
-    "fingerprint.ignore",
-    "forward_auth.headers",
-    "forward_auth.identity",
-    "forward_auth.request",
-    "host",
-    "key.header",
-    "key.sources",
-    "path",
-    "scope",
-    "when",
-    "store.namespace",
-    // This is no ID setting, but it often repeats `forward_auth.request`.
-    "replay.authorize",
-    // This is none either, but `explain --probe` prints it, and it may have a key of the API.
-    "probe.body",
-];
-
-/// A message may quote a part of a setting, so the value of a reference is also concealed by
-/// itself. A shorter one, such as `1`, would match unrelated text.
-const MIN_DISTINCT_LENGTH: usize = 8;
-
-/// Returns the expansions in `root`, the tree of a file whose references have been expanded.
-pub(super) fn find(root: &DeValue<'_>, sink: &Sink) -> Expansions {
-    let mut found = Expansions::default();
-    for (section, prefix) in [("defaults", ""), ("route", ""), ("store", "store")] {
-        if let Some(value) = root.get(section) {
-            collect(prefix, value, sink, &mut found);
-        }
-    }
-    found
+/// A string whose references have been expanded.
+pub(super) struct Interpolated {
+    pub(super) whole: Expansion,
+    /// Each `${…}` reference and its value. It is empty if every `${` was escaped as `$${`.
+    pub(super) references: Vec<Expansion>,
 }
 
-/// Adds the expansions within `value`, whose dotted key is `name`.
-fn collect(name: &str, value: &Spanned<DeValue<'_>>, sink: &Sink, found: &mut Expansions) {
-    let is_setting = TEXT_SETTINGS.contains(&name);
-
-    for element in value.get_ref().as_array().into_iter().flatten() {
-        collect(name, element, sink, found);
+/// Adds the expansions within `value`, which has the given `schema` and dotted `path`.
+pub(super) fn collect(
+    value: &Spanned<DeValue<'_>>,
+    schema: &Value,
+    path: &str,
+    strings: &HashMap<Span, Interpolated>,
+    found: &mut Expansions,
+) {
+    let (kind, stored_name) = (schema["x-text"].as_str(), schema["x-stored-as"].as_str());
+    if kind.is_none() && stored_name.is_none() {
+        return;
     }
-    for (key, member) in value.get_ref().as_table().into_iter().flatten() {
-        // The keys of a table that is one setting are data, such as header names.
-        let joined = format!("{name}.{}", key.get_ref());
-        let member_name = if is_setting { name } else { &joined };
-        collect(member_name.trim_start_matches('.'), member, sink, found);
+
+    let elements = value.get_ref().as_array().into_iter().flatten();
+    let members = value.get_ref().as_table().into_iter().flatten();
+    for part in elements.chain(members.map(|(_, member)| member)) {
+        collect(part, schema, path, strings, found);
     }
 
-    let Some(string) = sink.interpolated.get(&value.span()).filter(|_| is_setting) else {
+    let Some(string) = strings.get(&value.span()) else {
+        return;
+    };
+    found.stored_names.extend(stored_name.map(str::to_owned));
+
+    if let Some(kind) = kind
+        && let Some((_section, setting)) = path.split_once('.')
+    {
+        add_values(setting, string, found);
+        add_names(&string.whole, kind, found);
+    }
+}
+
+fn add_values(setting: &str, string: &Interpolated, found: &mut Expansions) {
+    let values = found.values.entry(setting.to_owned()).or_default();
+
+    for reference in string.references.iter().filter(|one| one.is_distinctive()) {
+        // A response may repeat the value in JSON, where a quote or a backslash has an escape.
+        let escaped = Expansion {
+            expanded: json_string(&reference.expanded)
+                .trim_prefix('"')
+                .trim_suffix('"')
+                .to_owned(),
+            ..reference.clone()
+        };
+        values.extend([reference.clone(), escaped]);
+
+        // A record can repeat the whole value of a condition, as in `query:hook=v1-${TOKEN}`.
+        if setting == "when" {
+            let value = part(&string.whole, |text| {
+                text.split_once('=').map_or(text, |(_, value)| value)
+            });
+            let has_reference = |value: &Expansion| value.written.contains(&reference.written);
+            values.extend(
+                value
+                    .filter(has_reference)
+                    .filter(Expansion::is_distinctive),
+            );
+        }
+    }
+}
+
+/// Adds each form in which `text` is printed. For `!header:X-Op`, these are that text, `header:X-Op`
+/// and `X-Op`. A value has a name only if it is a placeholder.
+fn add_names(text: &Expansion, kind: &str, found: &mut Expansions) {
+    let whole = if kind == "name" {
+        Some(text.clone())
+    } else if text.expanded.starts_with('{') {
+        part(text, |text| text.strip_circumfix('{', '}').unwrap_or(text))
+    } else {
+        None
+    };
+    let Some(whole) = whole.filter(|whole| !whole.expanded.is_empty()) else {
         return;
     };
 
-    found.texts.extend(distinct_references(string).cloned());
-    add_request_parts(name, string, found);
+    let field = part(&whole, |text| {
+        let before_value = text.split('=').next().unwrap_or_default();
+        before_value.trim_matches(['!', '~'])
+    });
+    let name = field.as_ref().and_then(|field| {
+        part(field, |text| match text.split_once(':') {
+            Some((kind, name)) if !kind.contains(['/', '$']) => name,
+            Some(_) | None => text,
+        })
+    });
 
-    // A template is printed as JSON, in which a quote or a backslash has an escape.
-    if name == "probe.body" {
-        found.texts.push(Expansion {
-            written: json_string(&string.whole.written),
-            expanded: json_string(&string.whole.expanded),
-        });
+    for Expansion { written, expanded } in [name, field, Some(whole)].into_iter().flatten() {
+        found.names.insert(expanded.to_lowercase(), written);
     }
+}
 
-    // A namespace is one word, such as `api`.
-    if name != "store.namespace" {
-        found.texts.push(string.whole.clone());
-    }
-
-    let stored_name = match name {
-        "key.header" => "key.sources",
-        "store.namespace" => "namespace",
-        other => other,
+/// Returns what `select` takes from both forms of `text`, if that still has a reference.
+fn part(text: &Expansion, select: fn(&str) -> &str) -> Option<Expansion> {
+    let part = Expansion {
+        written: select(&text.written).to_owned(),
+        expanded: select(&text.expanded).to_owned(),
     };
-    found.settings.insert(stored_name.to_owned());
+    (part.written.contains("${") && !part.expanded.is_empty()).then_some(part)
 }
 
-fn distinct_references(string: &Interpolated) -> impl Iterator<Item = &Expansion> {
-    let references = string.references.iter();
-    references.filter(|reference| reference.expanded.len() >= MIN_DISTINCT_LENGTH)
-}
+/// Returns a function that conceals `expansions` in the message or hint of a diagnostic.
+pub(super) fn concealer(expansions: &Expansions) -> impl Fn(&str) -> String {
+    const QUOTES: [char; 5] = ['`', '"', '{', '}', '!'];
 
-/// Adds the parts of a request that repeat `string`, a value of the setting `name`.
-fn add_request_parts(name: &str, string: &Interpolated, found: &mut Expansions) {
-    let Expansion { written, expanded } = &string.whole;
+    let names = Vec::from_iter(expansions.names.iter().map(|(name, written)| Expansion {
+        written: written.clone(),
+        expanded: name.clone(),
+    }));
+    let replacer = Replacer::new(expansions.values.values().flatten().chain(&names));
 
-    if name == "path" {
-        let pair = |part: &Expansion| (part.expanded.to_lowercase(), part.written.clone());
-        found.in_paths.extend(distinct_references(string).map(pair));
-    }
-
-    if name == "when" {
-        add_condition_values(string, found);
-    }
-
-    let is_header_name = name.ends_with(".headers") || name == "key.header";
-    let header = header_in(expanded).or(is_header_name.then_some(expanded));
-    if let Some(header) = header {
-        let shown = header_in(written).unwrap_or(written);
-        if shown.contains("${") {
-            found
-                .header_names
-                .insert(header.to_lowercase(), shown.to_owned());
-        }
-    }
-}
-
-/// Adds the values of a `condition` in `when` that a record's reference may repeat.
-fn add_condition_values(condition: &Interpolated, found: &mut Expansions) {
-    let Expansion { written, expanded } = &condition.whole;
-    let mut add = |expanded: &str, written: &str| {
-        let stored = reference::shorten(expanded.to_owned()).to_lowercase();
-        found.in_conditions.insert(stored, written.to_owned());
+    // A name that is too short for the search is recognized if it is all that is quoted.
+    let conceal_name = |piece: &str| {
+        let quoted = piece.trim_end_matches(QUOTES).trim_matches([' ', '~']);
+        piece.replacen(quoted, &expansions.name(quoted), 1)
     };
-
-    // A condition's value may have more than the reference, as in `query:hook=v1-${TOKEN}`.
-    let value = expanded.split_once('=').map_or("", |parts| parts.1);
-    let written_value = written.split_once('=').map_or(&**written, |parts| parts.1);
-    for part in distinct_references(condition) {
-        add(&part.expanded, &part.written);
-        if value.len() >= MIN_DISTINCT_LENGTH && written_value.contains(&part.written) {
-            add(value, written_value);
-        }
+    move |text| {
+        let searched = replacer.replace(text);
+        searched.split_inclusive(QUOTES).map(conceal_name).collect()
     }
-}
-
-/// Returns the header that a source or a condition names, as in `header:X-Op=pay`.
-fn header_in(text: &str) -> Option<&str> {
-    let (_, rest) = text.split_once("header:")?;
-    rest.split('=').next()
 }

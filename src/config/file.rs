@@ -220,7 +220,7 @@ pub(super) struct Store {
     /// Name that separates deployments in one store. Instances with the same store and namespace
     /// share their records. The name has 1 to 64 letters, digits, `.`, `_` or `-`.
     // This default is frozen: see `docs/upgrading.md`.
-    #[schemars(extend("default" = "oncegate"))]
+    #[schemars(extend("default" = "oncegate", "x-stored-as" = "namespace"))]
     pub(super) namespace: Located<Namespace>,
     /// Time limit for one store command. Reserving an idempotency key may take up to four times as
     /// long.

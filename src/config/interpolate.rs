@@ -15,7 +15,8 @@ use oncegate_core::routes::Expansion;
 use toml::{Spanned, de::DeValue};
 
 use super::{
-    sink::{Interpolated, Sink},
+    expansions::Interpolated,
+    sink::Sink,
     value::{ParseError, Span},
 };
 use crate::file_error;

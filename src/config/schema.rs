@@ -55,7 +55,9 @@ pub fn schema() -> Value {
 fn adapt_for_editors(schema: &mut Schema) {
     transform_subschemas(&mut adapt_for_editors, schema);
     if let Some(keywords) = schema.as_object_mut() {
-        keywords.shift_remove(PARSER_KEYWORD);
+        for internal in [PARSER_KEYWORD, "x-text", "x-stored-as"] {
+            keywords.shift_remove(internal);
+        }
     }
 
     // A description is a doc comment, whose line breaks have no meaning.

@@ -1,27 +1,21 @@
 //! Collects the diagnostics of one configuration while it is loaded.
 
 use std::{
-    collections::{HashMap, HashSet},
+    cell::LazyCell,
+    collections::{BTreeMap, HashMap, HashSet},
     sync::Arc,
 };
 
-use oncegate_core::{
-    idempotency::policy::AuthorizeRequest,
-    routes::{Expansion, Expansions},
-};
+use oncegate_core::{idempotency::policy::Written, routes::Expansions};
+use serde::{Deserialize, de::IntoDeserializer};
+use serde_json::Value;
 use toml::{Spanned, de::DeValue};
 
 use super::{
     diagnostic::{Diagnostic, Severity, Source},
+    expansions::{Interpolated, concealer},
     value::{Located, ParseError, Span, ValueError},
 };
-
-/// A string whose references have been expanded.
-pub(super) struct Interpolated {
-    pub(super) whole: Expansion,
-    /// Each `${…}` reference and its value. It is empty if every `${` was escaped as `$${`.
-    pub(super) references: Vec<Expansion>,
-}
 
 /// The diagnostics so far, and what later steps need to know to avoid repeating an error or
 /// revealing a secret.
@@ -35,7 +29,9 @@ pub(super) struct Sink {
     pub(super) expanded: HashMap<Span, String>,
     /// Each string that has a `${…}` reference, by its span.
     pub(super) interpolated: HashMap<Span, Interpolated>,
-    /// The expansions in ID settings, which validation may quote. [`Self::finish`] conceals them.
+    /// Each JSON template that has one, as the file has it.
+    pub(super) templates: HashMap<Span, String>,
+    /// The expansions in text settings, which validation may quote. [`Self::finish`] conceals them.
     pub(super) expansions: Expansions,
     /// The values that deserialization skips because an error has been reported for them.
     pub(super) rejected: HashSet<Span>,
@@ -49,6 +45,7 @@ impl Sink {
             warnings: Vec::new(),
             expanded: HashMap::new(),
             interpolated: HashMap::new(),
+            templates: HashMap::new(),
             expansions: Expansions::default(),
             rejected: HashSet::new(),
         }
@@ -136,21 +133,35 @@ impl Sink {
         error_spans.any(|span| value_span.start <= span.start && span.end <= value_span.end)
     }
 
-    /// Returns `value` as the file has it, if it has a `${…}` reference.
-    pub(super) fn written<T>(&self, value: &Located<T>) -> Option<String> {
-        let string = self.interpolated.get(value.span.as_ref()?)?;
-        Some(string.whole.written.clone())
+    /// Returns `value`, which is printed like the setting at `span`.
+    pub(super) fn written<T>(&self, value: T, span: &Option<Span>) -> Written<T> {
+        let text = span.as_ref().and_then(|span| {
+            let string = self.interpolated.get(span);
+            let text = string.map(|string| &string.whole.written);
+            text.or_else(|| self.templates.get(span))
+        });
+        Written::new(value, text.map(String::as_str))
     }
 
-    /// Returns the request in `setting`, which is then displayed with its `${…}` references.
-    pub(super) fn request(
-        &self,
-        setting: &Located<Option<impl Clone + Into<AuthorizeRequest>>>,
-    ) -> Option<AuthorizeRequest> {
-        Some(AuthorizeRequest {
-            written: self.written(setting),
-            ..setting.value.clone()?.into()
-        })
+    /// Returns the value of an optional `setting`, which is printed as the file has it.
+    pub(super) fn optional<T: Clone>(&self, setting: &Located<Option<T>>) -> Option<Written<T>> {
+        Some(self.written(setting.value.clone()?, &setting.span))
+    }
+
+    /// Returns `value` as JSON with sorted members, and with its references unexpanded.
+    pub(super) fn unexpanded(&self, value: &Spanned<DeValue<'_>>) -> Value {
+        if let Some(table) = value.get_ref().as_table() {
+            let members = table
+                .iter()
+                .map(|(name, member)| (name.get_ref().to_string(), self.unexpanded(member)));
+            BTreeMap::from_iter(members).into_iter().collect()
+        } else if let Some(list) = value.get_ref().as_array() {
+            list.iter().map(|part| self.unexpanded(part)).collect()
+        } else if let Some(string) = self.interpolated.get(&value.span()) {
+            string.whole.written.as_str().into()
+        } else {
+            Value::deserialize(value.clone().into_deserializer()).unwrap_or_default()
+        }
     }
 
     pub(super) fn has_errors(&self) -> bool {
@@ -162,10 +173,10 @@ impl Sink {
         let mut diagnostics = self.errors;
         diagnostics.extend(self.warnings);
 
-        let conceal = |text: &str| self.expansions.conceal(text);
+        let conceal = LazyCell::new(|| concealer(&self.expansions));
         for diagnostic in &mut diagnostics {
-            diagnostic.message = conceal(&diagnostic.message);
-            diagnostic.hint = diagnostic.hint.as_deref().map(conceal);
+            diagnostic.message = (*conceal)(&diagnostic.message);
+            diagnostic.hint = diagnostic.hint.as_deref().map(&*conceal);
         }
 
         diagnostics.sort_by_cached_key(|diagnostic| {

@@ -12,6 +12,7 @@ use toml::{
 
 use super::{
     de::routes,
+    expansions,
     file::outcome::COMBINATION_HINT,
     schema::{SCHEMA, all_keys, is_integer_or_boolean, keys, nested_keys, route_schema, with_type},
     sink::Sink,
@@ -51,6 +52,10 @@ fn check_value(value: &Spanned<DeValue<'_>>, schema: &Value, path: &str, sink: &
 
     if json_table::is_schema(form) {
         json_table::check(value, path, sink);
+
+        let text = sink.unexpanded(value).to_string();
+        sink.templates
+            .extend(text.contains("${").then_some((span, text)));
     } else if let Some(list) = value.get_ref().as_array() {
         for element in list {
             check_value(element, &form["items"], path, sink);
@@ -112,6 +117,8 @@ fn check_table(table: &DeTable<'_>, schema: &Value, path: &str, sink: &mut Sink)
         } else {
             format!("{path}.{name}")
         };
+        let (strings, found) = (&sink.interpolated, &mut sink.expansions);
+        expansions::collect(value, key_schema, &key_path, strings, found);
         check_value(value, key_schema, &key_path, sink);
     }
 }

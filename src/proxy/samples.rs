@@ -152,6 +152,7 @@ async fn proxy_for(target: Target, options: Options) -> Arc<Proxy> {
         policy: samples::policy(),
         index: 0,
         own_fields: OwnFields::default(),
+        written: "{}".into(),
     };
     let routes = RouteTable {
         routes: Vec::new(),

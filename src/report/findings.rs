@@ -272,8 +272,8 @@ impl Instance<'_> {
             {
                 count += tally.count();
 
-                // The value may be a secret, and so may whatever `${…}` has put in the field.
-                let text = config.routes.expansions.conceal(&condition.to_string());
+                // Even a literal value may be a secret.
+                let text = condition.to_string();
                 let field = text.split('=').next().unwrap_or_default();
                 fields.insert(field.trim_end_matches('~').to_owned());
             }

@@ -12,6 +12,7 @@ pub mod risk;
 pub(super) mod router_redirect;
 pub mod transport;
 mod upstream_status;
+mod written;
 
 use std::{fmt, str::FromStr, time::Duration};
 
@@ -28,6 +29,7 @@ pub use self::{
         ParseStatusError, Preset, STATUS_HEADER, StatusClass, StatusClasses, StatusPattern,
         declares_not_executed,
     },
+    written::Written,
 };
 use super::message::{BodyField, FieldSource, JsonPointer, ParseSourceError};
 
@@ -189,31 +191,20 @@ impl fmt::Display for Uniqueness {
 
 /// A bodiless request, such as `GET /me`, that checks a caller's credentials. A 2xx response
 /// accepts them.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("{method} {target}")]
 pub struct AuthorizeRequest {
     /// `GET` or `HEAD`, or `POST` for a lookup with a body.
     pub method: Method,
     /// Path and query.
     pub target: PathAndQuery,
-    /// The setting as the file has it, if it has a `${…}` reference. It is displayed in place of
-    /// `target`, which may then hold a secret.
-    pub written: Option<String>,
-}
-
-impl fmt::Display for AuthorizeRequest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.written {
-            Some(written) => f.write_str(written),
-            None => write!(f, "{} {}", self.method, self.target),
-        }
-    }
 }
 
 /// How to ask the upstream who the caller is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ForwardAuth {
     /// The request to send with the caller's credentials.
-    pub request: AuthorizeRequest,
+    pub request: Written<AuthorizeRequest>,
     /// The body of that request. It is present if and only if the method is `POST`.
     pub body: Option<JsonTemplate>,
     /// The header or JSON member of a 2xx response that contains the caller's ID.
@@ -496,7 +487,7 @@ pub struct ReplayRules {
     /// Headers to replay even though they are omitted by default.
     pub keep_headers: Vec<HeaderName>,
     /// An optional upstream request that checks the caller's credentials before each replay.
-    pub authorize: Option<AuthorizeRequest>,
+    pub authorize: Option<Written<AuthorizeRequest>>,
 }
 
 /// An entry of the `reference` setting. `FromStr` and `Display` use the configuration syntax.

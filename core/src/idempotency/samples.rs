@@ -70,8 +70,8 @@ pub fn forward_auth(headers: &[&'static str]) -> Option<ForwardAuth> {
         request: AuthorizeRequest {
             method: Method::GET,
             target: PathAndQuery::from_static("/me"),
-            written: None,
-        },
+        }
+        .into(),
         body: None,
         identity: "json:/id".parse().expect("a field"),
         headers: headers
@@ -86,7 +86,7 @@ pub fn forward_auth(headers: &[&'static str]) -> Option<ForwardAuth> {
 pub fn probe_plan(settle: Option<Duration>) -> ProbePlan {
     ProbePlan {
         upstream: None,
-        path: ProbePath::parse("/payments/{key}").expect("a path"),
+        path: ProbePath::parse("/payments/{key}").expect("a path").into(),
         body: None,
         executed: vec![StatusPattern::Exact(200)],
         not_executed: vec![StatusPattern::Exact(404)],

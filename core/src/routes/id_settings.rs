@@ -33,8 +33,8 @@ use crate::idempotency::{
     HashKey, Policy,
     identity::digest::Digest,
     policy::{
-        AuthorizeRequest, BodyFormat, CallerHeaders, FingerprintRules, ForwardAuth, KeyRules,
-        KeySource, ReplayRules, ScopeRules,
+        BodyFormat, CallerHeaders, FingerprintRules, ForwardAuth, KeyRules, KeySource, ReplayRules,
+        ScopeRules, Written,
     },
 };
 
@@ -51,8 +51,8 @@ fn set(settings: &mut Values, name: &str, values: impl IntoIterator<Item = impl 
 }
 
 /// Returns the distinct texts of `values` in sorted order, for a list whose order has no effect.
-fn sorted(values: &[impl ToString]) -> Vec<String> {
-    let texts: BTreeSet<String> = values.iter().map(ToString::to_string).collect();
+fn sorted(values: impl IntoIterator<Item = impl ToString>) -> Vec<String> {
+    let texts: BTreeSet<String> = values.into_iter().map(|value| value.to_string()).collect();
     texts.into_iter().collect()
 }
 
@@ -60,11 +60,6 @@ const REQUEST: &str = "forward_auth.request";
 
 /// No request starts like this, because its method is in capitals.
 const DIGEST_PREFIX: &str = "digest ";
-
-/// Returns the request that is sent. Unlike `Display`, this includes what `${…}` has put in it.
-fn request_text(request: &AuthorizeRequest) -> String {
-    format!("{} {}", request.method, request.target)
-}
 
 fn is_digest(value: &str) -> bool {
     value.starts_with(DIGEST_PREFIX)
@@ -197,7 +192,7 @@ fn add_scope(rules: &mut Values, scope: &ScopeRules) {
         cache_ttl: _,
     }) = forward_auth
     {
-        set(rules, REQUEST, [request_text(request)]);
+        set(rules, REQUEST, [request.expanded()]);
         set(rules, "forward_auth.identity", [identity]);
         set(rules, "forward_auth.headers", sorted(headers));
         if let Some(body) = body {
@@ -244,7 +239,7 @@ fn matcher_of(route: &Route, analysis: &Analysis<'_>) -> Values {
 
     let mut values = Values::new();
     set(&mut values, "path", [path.as_str()]);
-    set(&mut values, "host", host);
+    set(&mut values, "host", host.as_deref());
     set(&mut values, "methods", sorted(&route.policy.methods));
     set(&mut values, "ignore_case", [ignore_case]);
     set(
@@ -255,7 +250,11 @@ fn matcher_of(route: &Route, analysis: &Analysis<'_>) -> Values {
 
     // An empty `when` is omitted, so that the matcher equals one that was stored without `when`.
     if route.is_conditional() {
-        set(&mut values, "when", sorted(when));
+        set(
+            &mut values,
+            "when",
+            sorted(when.iter().map(Written::expanded)),
+        );
     }
     values
 }
@@ -322,7 +321,7 @@ fn describe_requests(route: &Route) -> String {
     let mut text = sorted(&route.policy.methods).join(",");
     text.push(' ');
     if let Some(host) = &matcher.host {
-        text += &host.to_string();
+        text += &host.expanded().to_string();
     }
     text += matcher.path.as_str();
 
@@ -331,7 +330,7 @@ fn describe_requests(route: &Route) -> String {
     }
     if route.is_conditional() {
         text += " when ";
-        text += &sorted(&matcher.when).join(" and ");
+        text += &sorted(matcher.when.iter().map(Written::expanded)).join(" and ");
     }
     text
 }
@@ -368,29 +367,10 @@ pub struct IdSettings {
     /// routes protect no request.
     unprotected: BTreeMap<String, Values>,
     is_enforcing: bool,
-    /// The names of the settings that have a `${…}` reference in any route. An older release
-    /// ignores this member, and does not write it, so any of its texts may be a secret.
-    #[serde(default = "free_text_settings")]
-    expanded: BTreeSet<String>,
-}
-
-/// Returns the names of the settings that do not choose among fixed words.
-fn free_text_settings() -> BTreeSet<String> {
-    let names = [
-        "caller_headers.from_body",
-        "fingerprint.headers",
-        "fingerprint.ignore",
-        "forward_auth.headers",
-        "forward_auth.identity",
-        "forward_auth.request",
-        "host",
-        "key.sources",
-        "namespace",
-        "path",
-        "scope",
-        "when",
-    ];
-    names.map(str::to_owned).into()
+    /// The names of the settings that have a `${…}` reference in any route. An older release does
+    /// not write this member, so any of its values may be a secret.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expanded: Option<BTreeSet<String>>,
 }
 
 impl IdSettings {
@@ -409,7 +389,7 @@ impl IdSettings {
             like_defaults: BTreeSet::new(),
             unprotected: BTreeMap::new(),
             is_enforcing: table.all().any(Route::is_enforcing),
-            expanded: table.expansions.settings.clone(),
+            expanded: Some(table.expansions.stored_names.clone()),
         };
 
         let analysis = Analysis::new(table);
@@ -421,8 +401,8 @@ impl IdSettings {
         let secret_requests: BTreeSet<String> = table
             .all()
             .filter_map(|route| route.policy.scope.forward_auth.as_ref())
-            .filter(|auth| auth.request.written.is_some())
-            .map(|auth| request_text(&auth.request))
+            .filter(|auth| auth.request.text().is_some())
+            .map(|auth| auth.request.expanded().to_string())
             .collect();
         settings.digest_requests(|request| secret_requests.contains(request));
         settings
@@ -455,7 +435,7 @@ impl IdSettings {
             .collect();
 
         self.digest_requests(|request| {
-            let may_be_secret = request.contains('?') || own.expanded.contains(REQUEST);
+            let may_be_secret = request.contains('?') || own.may_be_expanded(REQUEST);
             may_be_secret && !own_requests.contains(request)
         });
     }
@@ -485,9 +465,13 @@ impl IdSettings {
         changes
     }
 
+    fn may_be_expanded(&self, name: &str) -> bool {
+        self.expanded.as_ref().is_none_or(|all| all.contains(name))
+    }
+
     /// Returns whether `values`, which these settings have for `name`, must not be printed.
     fn may_be_secret(&self, name: &str, values: &[String]) -> bool {
-        let is_expanded = |name: &str| self.expanded.contains(name);
+        let is_expanded = |name: &str| self.may_be_expanded(name);
 
         match name {
             REQUEST => {
@@ -495,6 +479,8 @@ impl IdSettings {
                 is_expanded(name) || !values.iter().all(is_plain)
             }
             OVERLAPPING_ROUTES => ["host", "path", "when"].into_iter().any(is_expanded),
+            // The fingerprint also covers the headers in `when`.
+            "fingerprint.headers" => is_expanded(name) || is_expanded("when"),
             _ => is_expanded(name),
         }
     }
@@ -652,7 +638,8 @@ impl IdSettings {
             if is_unprotected && self.changes_of_unprotected_route(old, name).is_empty() {
                 next.unprotected.remove(name);
                 next.routes.insert(name.clone(), route.clone());
-                next.expanded.extend(old.expanded.iter().cloned());
+                let both = next.expanded.as_ref().zip(old.expanded.as_ref());
+                next.expanded = both.map(|(new, old)| new | old);
             }
         }
 
@@ -704,7 +691,7 @@ impl IdSettings {
         let normalized = |settings: &Self| {
             let mut copy = settings.clone();
             copy.digest_requests(|_| true);
-            copy.expanded.clear();
+            copy.expanded = None;
             copy
         };
         normalized(self) == normalized(other)

@@ -13,7 +13,7 @@ use http::Method;
 
 use self::index::Index;
 use super::{HostPattern, Matcher, Route};
-use crate::idempotency::policy::condition::Condition;
+use crate::idempotency::policy::{Written, condition::Condition};
 
 /// Whether any request can get a route.
 #[derive(Debug)]
@@ -154,7 +154,7 @@ impl Matcher {
     /// requirements of each, so one can supply the host, and the other a condition.
     fn covers(&self, both: [&Self; 2]) -> bool {
         let covers_host = |ours: &HostPattern| {
-            let mut hosts = both.iter().filter_map(|other| other.host.as_ref());
+            let mut hosts = both.iter().filter_map(|other| other.host.as_deref());
             hosts.any(|theirs| ours.covers(theirs))
         };
 
@@ -169,9 +169,9 @@ impl Matcher {
             conditions.any(|theirs| theirs.implies(ours))
         };
 
-        self.host.as_ref().is_none_or(covers_host)
+        self.host.as_deref().is_none_or(covers_host)
             && both.into_iter().any(covers_path)
-            && self.when.iter().all(is_implied)
+            && self.when.iter().map(Written::expanded).all(is_implied)
     }
 
     fn overlaps(&self, other: &Self) -> bool {
@@ -181,7 +181,7 @@ impl Matcher {
         };
 
         let is_contradicted =
-            |ours: &Condition| other.when.iter().any(|theirs| ours.contradicts(theirs));
+            |ours: &Written<Condition>| other.when.iter().any(|theirs| ours.contradicts(theirs));
 
         hosts_overlap && self.path.overlaps(&other.path) && !self.when.iter().any(is_contradicted)
     }

@@ -1,7 +1,7 @@
 //! One route: which requests it matches, its place in the [order of routes](super), and how it
 //! admits a request.
 
-use std::{borrow::Cow, cmp::Ordering};
+use std::{borrow::Cow, cmp::Ordering, sync::Arc};
 
 use http::Method;
 
@@ -14,7 +14,7 @@ use crate::idempotency::{
     Admission, CancelHeader, FieldSource, Fields, Fingerprint, IdempotencyKey, InvalidRequest,
     Message, PassthroughReason, Policy, Rejection, RequestHead, RouteName,
     identity::{key_lookup::leaves_hash_absent, stamp::Insertion},
-    policy::{Mode, ReferenceSource, condition::Condition, probe_plan::Placeholder},
+    policy::{Mode, ReferenceSource, Written, condition::Condition, probe_plan::Placeholder},
     protocol::decide,
 };
 
@@ -36,6 +36,9 @@ pub struct Route {
     pub index: usize,
     /// The route's `reference` and `stamp`, unless it inherits them.
     pub own_fields: OwnFields,
+    /// The route's own table in the file, as compact JSON with sorted members. It has each `${…}`
+    /// without its value or default, and nothing that the route inherits.
+    pub written: Arc<str>,
 }
 
 /// The `reference` and `stamp` that are set on a route itself instead of inherited, in
@@ -55,20 +58,20 @@ pub struct OwnFields {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Matcher {
     /// The path template.
-    pub path: PathTemplate,
+    pub path: Written<PathTemplate>,
     /// The host pattern, or `None` for any host.
-    pub host: Option<HostPattern>,
+    pub host: Option<Written<HostPattern>>,
     /// Whether the path is matched case-insensitively.
     pub ignore_case: bool,
     /// The conditions that must all hold.
-    pub when: Vec<Condition>,
+    pub when: Vec<Written<Condition>>,
 }
 
 impl Matcher {
     /// Returns a matcher for every path on every host.
     pub fn any() -> Self {
         Self {
-            path: PathTemplate::any(),
+            path: PathTemplate::any().into(),
             host: None,
             ignore_case: false,
             when: Vec::new(),
@@ -91,7 +94,8 @@ impl Route {
         if &*self.name.0 == RouteName::DEFAULTS {
             return None;
         }
-        Some(self.matcher.path.printable())
+        let path = &self.matcher.path;
+        Some(path.text().unwrap_or(path.as_str()))
     }
 
     /// Returns whether the route enforces idempotency for at least one method.

@@ -13,7 +13,7 @@ use crate::idempotency::{Policy, policy::ScopeRules, samples};
 /// Panics if `path` is not a valid template.
 pub fn route(name: &str, path: &str, methods: &[Method]) -> Route {
     let matcher = Matcher {
-        path: PathTemplate::parse(path).expect("a valid template"),
+        path: PathTemplate::parse(path).expect("a valid template").into(),
         ..Matcher::any()
     };
     Route {
@@ -22,6 +22,7 @@ pub fn route(name: &str, path: &str, methods: &[Method]) -> Route {
         policy: policy(methods),
         index: 0,
         own_fields: OwnFields::default(),
+        written: "{}".into(),
     }
 }
 
@@ -38,6 +39,7 @@ pub(super) fn table(routes: Vec<Route>) -> super::RouteTable {
         policy: policy(&[Method::POST, Method::PATCH]),
         index: routes.len(),
         own_fields: OwnFields::default(),
+        written: "{}".into(),
     };
 
     let routes = routes

@@ -197,8 +197,6 @@ impl<'a> Braces<'a> {
 #[display("{source}")]
 pub struct PathTemplate {
     source: String,
-    /// The setting as the file has it, if it has a `${…}` reference.
-    written: Option<String>,
     /// The segments, except for a final `{*name}`.
     segments: Vec<Segment>,
     has_rest: bool,
@@ -251,7 +249,6 @@ impl PathTemplate {
 
         Ok(Self {
             source: source.to_owned(),
-            written: None,
             segments,
             has_rest,
         })
@@ -260,7 +257,6 @@ impl PathTemplate {
     pub(crate) fn any() -> Self {
         Self {
             source: "/{*rest}".to_owned(),
-            written: None,
             segments: Vec::new(),
             has_rest: true,
         }
@@ -274,18 +270,6 @@ impl PathTemplate {
     /// Returns the template as configured.
     pub fn as_str(&self) -> &str {
         &self.source
-    }
-
-    /// Sets what [`Self::printable`] returns, if `written` is `Some`.
-    #[must_use]
-    pub fn written_as(self, written: Option<String>) -> Self {
-        Self { written, ..self }
-    }
-
-    /// Returns the template with its `${…}` references in place of their values, which may be
-    /// secrets.
-    pub fn printable(&self) -> &str {
-        self.written.as_deref().unwrap_or(&self.source)
     }
 
     /// Returns whether the [canonical] form of a request path matches, with regard to case.

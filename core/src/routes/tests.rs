@@ -11,7 +11,7 @@ use crate::idempotency::{CancelHeader, HashKey, IdempotencyKey, policy::KeySourc
 
 impl Route {
     fn host(mut self, host: &str) -> Self {
-        self.matcher.host = Some(HostPattern::parse(host).unwrap());
+        self.matcher.host = Some(HostPattern::parse(host).unwrap().into());
         self
     }
 

@@ -32,7 +32,7 @@ use crate::idempotency::{
         fields::Fields,
         request::{connection_may_list, is_same_name},
     },
-    policy::{Mode, condition::Condition},
+    policy::{Mode, Written, condition::Condition},
 };
 
 /// The longest value that a pattern in `when` is tested against. Any client can send one, and it
@@ -54,7 +54,7 @@ pub struct FailedCondition<'t> {
     /// The route.
     pub route: &'t Route,
     /// The first condition that is false or, if there is none, the first that is undecided.
-    pub condition: &'t Condition,
+    pub condition: &'t Written<Condition>,
     /// Whether the condition is false or undecided.
     pub cause: FailureCause,
 }
@@ -80,7 +80,7 @@ struct Evaluator<'r> {
 
 impl<'r> Evaluator<'r> {
     fn new<'c>(
-        conditions: impl Iterator<Item = &'c Condition>,
+        conditions: impl Iterator<Item = &'c Written<Condition>>,
         head: &'r RequestHead<'r>,
         fields: &'r Fields<'r>,
         is_body_read: bool,
@@ -89,7 +89,7 @@ impl<'r> Evaluator<'r> {
         // the conditions in the other are false and not undecided, so this is determined first.
         // No error shows that the body was parsed. So do `Ambiguous` (a repeated field) and
         // `DependsOnDtd` (an XML DTD could change it), which concern one field and not the body.
-        let was_parsed = |condition: &Condition| {
+        let was_parsed = |condition: &Written<Condition>| {
             matches!(
                 condition.error_for(fields.get(&condition.field)),
                 None | Some(ExtractError::Ambiguous | ExtractError::DependsOnDtd)
@@ -358,7 +358,7 @@ fn admit_undecided<'t>(
 }
 
 fn largest_body_limit(routes: &[&Arc<Route>]) -> Option<u64> {
-    let reads_body = |condition: &Condition| condition.field.reads_body();
+    let reads_body = |condition: &Written<Condition>| condition.field.reads_body();
     routes
         .iter()
         .filter(|route| route.matcher.when.iter().any(reads_body))

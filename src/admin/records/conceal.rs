@@ -7,8 +7,11 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use oncegate_core::{
-    idempotency::record::details::{References, RequestDetails},
-    routes::{Expansion, Expansions, Replacer},
+    idempotency::record::{
+        details::{References, RequestDetails},
+        reference,
+    },
+    routes::{Expansions, Replacer},
 };
 
 use super::search::Search;
@@ -21,22 +24,20 @@ pub(in crate::admin) struct Concealer {
 
 impl Concealer {
     pub(in crate::admin) fn new(expansions: &Expansions) -> Self {
-        let in_paths = expansions.in_paths.iter();
-        let in_paths = in_paths.map(|(expanded, written)| Expansion {
-            written: written.clone(),
-            expanded: expanded.clone(),
+        let in_conditions = expansions.of("when").iter().map(|value| {
+            let stored = reference::shorten(value.expanded.clone());
+            (stored.to_lowercase(), value.written.clone())
         });
 
         Self {
-            in_paths: Replacer::new(in_paths.collect()),
-            in_conditions: expansions.in_conditions.clone(),
+            in_paths: Replacer::new(expansions.of("path")),
+            in_conditions: in_conditions.collect(),
         }
     }
 
     /// Conceals the path and the references in the `details` of a record.
     pub(super) fn conceal(&self, details: &mut Option<Arc<RequestDetails>>) {
-        if !(self.in_paths.is_empty() && self.in_conditions.is_empty())
-            && let Some(details) = details
+        if let Some(details) = details
             && let References::Plain(references) = &mut Arc::make_mut(details).references
         {
             for reference in references {

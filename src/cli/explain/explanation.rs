@@ -20,7 +20,7 @@ use oncegate_core::{
         },
         record::reference,
     },
-    routes::{FailureCause, Route, Routed},
+    routes::{Expansions, FailureCause, Replacer, Route, Routed},
 };
 
 use super::{
@@ -50,21 +50,28 @@ const BYPASS_CONDITION: &str =
 struct Page<'a> {
     request: &'a ExplainRequest<'a>,
     route: &'a Route,
+    file: &'a Expansions,
+    /// Finds the values from `${…}` that a request must have to match a route.
+    in_request: Replacer,
     text: String,
 }
 
 pub(super) fn describe(decision: &Decision<'_>, outcome: &Outcome) -> String {
     let (request, route) = (decision.request, decision.routed.route);
     let policy = &route.policy;
+    let file = &request.given.settings.routes.expansions;
+    let matched = ["path", "host", "when"].map(|setting| file.of(setting));
     let mut page = Page {
         request,
         route,
+        file,
+        in_request: Replacer::new(matched.into_iter().flatten()),
         text: String::new(),
     };
 
     page.add_request();
     page.add_route(&decision.routed);
-    page.lines("policy", &policy_summary::lines(policy));
+    page.lines("policy", &policy_summary::lines(policy, file));
     page.add_steps(decision);
 
     match outcome {
@@ -92,7 +99,7 @@ pub(super) fn describe(decision: &Decision<'_>, outcome: &Outcome) -> String {
         }
         Outcome::Rejected(rejection) => {
             let status = rejection_status(rejection, policy).as_u16();
-            let (label, reason) = (rejection.label(), rejection_reason(rejection, policy));
+            let (label, reason) = (rejection.label(), rejection_reason(rejection, policy, file));
             page.line(
                 "protected",
                 format!("rejected: {status} {label} ({reason})"),
@@ -101,7 +108,7 @@ pub(super) fn describe(decision: &Decision<'_>, outcome: &Outcome) -> String {
         Outcome::PassedThrough(reason) => {
             page.line(
                 "protected",
-                format!("no: {}", describe_passthrough(*reason, policy)),
+                format!("no: {}", describe_passthrough(*reason, policy, file)),
             );
         }
     }
@@ -115,15 +122,24 @@ impl Page<'_> {
     fn add_request(&mut self) {
         let request = self.request;
 
-        let target = printable_target(request, &self.route.policy);
+        let target = self.conceal(&printable_target(request, &self.route.policy));
         self.line("request", format!("{} {target}", request.method));
 
         if request.authority.is_empty() {
             self.line("host", "not set (use -H 'Host: …')");
         } else {
-            self.line("host", &request.authority);
+            self.line("host", self.conceal(&request.authority));
         }
         self.line("peer", describe_peer(&request.given));
+    }
+
+    /// Conceals a part of the request. A short path or host is recognized only as a whole.
+    fn conceal(&self, text: &str) -> String {
+        let (start, rest) = text.split_at(text.find(['?', ':']).unwrap_or(text.len()));
+        match self.file.name(start) {
+            written if written != start => written + &self.in_request.replace(rest),
+            _ => self.in_request.replace(text),
+        }
     }
 
     fn add_route(&mut self, routed: &Routed<'_>) {
@@ -164,6 +180,7 @@ impl Page<'_> {
             return;
         };
         let describe = |BodyHeader { name, field }: &BodyHeader| {
+            let field = self.file.name(field);
             if self.request.head().headers.contains_key(name) {
                 format!("{name} is sent as a header")
             } else if caller_headers.contains_key(name) {
@@ -190,13 +207,15 @@ impl Page<'_> {
 
         let fields = self.route.read_fields(&request.head(), &request.given.body);
         for found in reference::collect(&policy.reference, &request.head(), &fields, key) {
-            self.line("reference", format!("{} = {}", found.source, found.value));
+            let (source, value) = (self.file.name(&found.source), self.conceal(&found.value));
+            self.line("reference", format!("{source} = {value}"));
         }
 
         if let Some(field) = &policy.stamp {
+            let name = self.file.name(field);
             let text = match Insertion::find(field, &request.head(), &request.given.body) {
-                Ok(_) => format!("in enforce mode, a random UUID is added as {field}"),
-                Err(error) => format!("{field} is not added: {error}"),
+                Ok(_) => format!("in enforce mode, a random UUID is added as {name}"),
+                Err(error) => format!("{name} is not added: {error}"),
             };
             self.line("stamp", text);
         }
@@ -229,7 +248,7 @@ impl Page<'_> {
         // retry that changes one finds the record, but is rejected.
         let compared = request.select().names(Hash::CallerTag);
         if !compared.is_empty() {
-            let names = list(&compared);
+            let names = self.file.list(&compared, " ");
             let status = self.route.policy.conflict_status.as_u16();
             self.unlabelled_line(format!(
                 "{status} caller-changed if a retry differs in {names} (see caller_headers)"
@@ -256,8 +275,7 @@ impl Page<'_> {
                 .to_owned();
         }
 
-        let names: Vec<String> = present.iter().map(ToString::to_string).collect();
-        let mut text = format!("identified by {}", names.join(" and "));
+        let mut text = format!("identified by {}", self.file.list(&present, " and "));
         if identity.caller.uses_unverified_jwt() {
             text += ", using the issuer and user of an unverified JWT";
         }
@@ -280,7 +298,7 @@ impl Page<'_> {
     }
 
     fn add_hashes(&mut self, identified: IdentifiedRequest<'_>) {
-        let Self { request, route, .. } = *self;
+        let (request, route, file) = (self.request, self.route, self.file);
 
         let fingerprint = Fingerprint::compute(
             &route.policy.fingerprint,
@@ -292,8 +310,8 @@ impl Page<'_> {
         let inputs = fingerprint_inputs(identified, request);
         self.unlabelled_line(format!("covers {inputs}"));
 
-        self.lines("may differ", &other_headers::exemptions(identified));
-        self.lines("headers", &other_headers::lines(identified, &hashes));
+        self.lines("may differ", &other_headers::exemptions(identified, file));
+        self.lines("headers", &other_headers::lines(identified, &hashes, file));
         self.line("record ID", hashes.id.to_string());
     }
 
@@ -350,6 +368,7 @@ fn describe_route(route: &Route) -> String {
 
 /// Describes the source of a protected request's key, without revealing the key.
 fn describe_key(route: &Route, request: &ExplainRequest<'_>) -> String {
+    let file = &request.given.settings.routes.expansions;
     let policy = &route.policy;
     let fields = route.read_fields(&request.head(), &request.given.body);
     let lookup = find_key(policy, &request.head(), Some(&fields));
@@ -358,7 +377,7 @@ fn describe_key(route: &Route, request: &ExplainRequest<'_>) -> String {
         && matches!(source, KeySource::Field(_) | KeySource::Combined(_))
     {
         let length = pluralize(key.as_str().len(), "byte");
-        return format!("{} carries a key of {length}", key_source(source));
+        return format!("{} carries a key of {length}", key_source(source, file));
     }
 
     // No field of the request holds the key, so the key is a hash of the request itself.
@@ -384,14 +403,16 @@ fn describe_peer(request: &GivenRequest<'_>) -> String {
 
     let mut hidden = Vec::from_iter(received.parts.headers.keys());
     hidden.retain(|name| PeerKind::Local.hides(name, &proxy.trusted_headers));
-    match list(&hidden).as_str() {
+    let file = &request.settings.routes.expansions;
+    match file.list(&hidden, " ").as_str() {
         "" => format!("assumed to be {peer}"),
         names => format!("assumed to be {peer}; {names} is accepted from no other"),
     }
 }
 
 fn describe_echo(pointer: &JsonPointer, request: &ExplainRequest<'_>) -> String {
-    let field = pointer.as_str();
+    let file = &request.given.settings.routes.expansions;
+    let field = file.name(pointer.as_str());
     let message = Message::request(&request.head(), &request.given.body);
 
     if Echo::find(pointer, &message).is_some() {
@@ -402,6 +423,7 @@ fn describe_echo(pointer: &JsonPointer, request: &ExplainRequest<'_>) -> String 
 }
 
 fn fingerprint_inputs(identified: IdentifiedRequest<'_>, request: &ExplainRequest<'_>) -> String {
+    let file = &request.given.settings.routes.expansions;
     let rules = &identified.policy.fingerprint;
     let mut parts = vec!["method, host, path and query, Content-Type, Content-Encoding".to_owned()];
 
@@ -410,14 +432,14 @@ fn fingerprint_inputs(identified: IdentifiedRequest<'_>, request: &ExplainReques
     selectors.retain(|name| selects_operation(name.as_str()) && !rules.headers.contains(name));
     let headers = Vec::from_iter(rules.headers.iter().chain(selectors));
     if !headers.is_empty() {
-        parts.push(list(&headers));
+        parts.push(file.list(&headers, " "));
     }
 
     let bytes = pluralize(request.given.body.len(), "byte");
     let ignored = if rules.ignore.is_empty() {
         String::new()
     } else {
-        format!(" without {}", list(&rules.ignore))
+        format!(" without {}", file.list(&rules.ignore, " "))
     };
     // This is the configured format, except that `Auto` becomes `Json` if it detects JSON.
     let format = format_of(rules, request.head().headers, &request.given.body);
@@ -432,7 +454,10 @@ fn fingerprint_inputs(identified: IdentifiedRequest<'_>, request: &ExplainReques
     };
     parts.push(body);
     if !rules.credentials.is_empty() && format != BodyFormat::None {
-        parts.push(format!("but no value of {}", list(&rules.credentials)));
+        parts.push(format!(
+            "but no value of {}",
+            file.list(&rules.credentials, " ")
+        ));
     }
 
     parts.join(", ")
@@ -440,7 +465,7 @@ fn fingerprint_inputs(identified: IdentifiedRequest<'_>, request: &ExplainReques
 
 /// Explains a rejection. Rejections that need a running proxy or a store never occur in `explain`,
 /// so only their label is returned.
-fn rejection_reason(rejection: &Rejection, policy: &Policy) -> String {
+fn rejection_reason(rejection: &Rejection, policy: &Policy, file: &Expansions) -> String {
     let reason = match rejection {
         Rejection::KeyMissing => "the route has key.required = true, but the request has no key",
         Rejection::KeyInvalid(KeyError::Pattern) => "the key does not match key.pattern",
@@ -483,7 +508,7 @@ fn rejection_reason(rejection: &Rejection, policy: &Policy) -> String {
             TokenRejection::Invalid(reason) => &format!("the token is invalid: {reason}"),
             TokenRejection::MissingClaim => &format!(
                 "the token's {} claim is missing, empty, or not a string or integer",
-                policy.scope.claim_names().join(" or ")
+                file.list(policy.scope.claim_names(), " or ")
             ),
         },
         Rejection::CancelUnsupported(reason) => &reason.to_string(),
@@ -510,7 +535,7 @@ fn rejection_reason(rejection: &Rejection, policy: &Policy) -> String {
     reason.to_owned()
 }
 
-fn describe_passthrough(reason: PassthroughReason, policy: &Policy) -> String {
+fn describe_passthrough(reason: PassthroughReason, policy: &Policy, file: &Expansions) -> String {
     match reason {
         PassthroughReason::Off => "mode = \"off\"".to_owned(),
         PassthroughReason::Method => format!("the method is not one of {}", list(&policy.methods)),
@@ -520,11 +545,11 @@ fn describe_passthrough(reason: PassthroughReason, policy: &Policy) -> String {
         PassthroughReason::NoCaller => format!(
             "request-hash needs a caller, but the credential in `scope` ({}) is missing, repeated \
              or split",
-            list(&policy.scope.sources)
+            file.list(&policy.scope.sources, " ")
         ),
         // An `Undecided` request has no key either, and none of its possible routes requires one.
         PassthroughReason::NoKey | PassthroughReason::Undecided => {
-            let sources = key_sources(policy);
+            let sources = key_sources(&policy.key.sources, file);
             // The message says "header" only if all of the key's sources are headers.
             let has_only_headers = policy.key.headers().count() == policy.key.sources.len();
             let noun = if has_only_headers { "header" } else { "value" };

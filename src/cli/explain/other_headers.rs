@@ -4,16 +4,17 @@
 use std::collections::BTreeMap;
 
 use http::{HeaderName, header};
-use oncegate_core::idempotency::{
-    ClaimRequest, IdentifiedRequest, Policy,
-    identity::coverage::Hash,
-    policy::{InFlight, OnUnknown},
+use oncegate_core::{
+    idempotency::{
+        ClaimRequest, IdentifiedRequest, Policy,
+        identity::coverage::Hash,
+        policy::{InFlight, OnUnknown},
+    },
+    routes::Expansions,
 };
 
-use super::policy_summary::list;
-
 /// Returns a line for each reason for which some of the request's headers enter no hash.
-pub(super) fn exemptions(request: IdentifiedRequest<'_>) -> Vec<String> {
+pub(super) fn exemptions(request: IdentifiedRequest<'_>, file: &Expansions) -> Vec<String> {
     let mut by_reason = BTreeMap::<_, Vec<_>>::new();
     for name in request.headers.keys() {
         if let Err(reason) = request.coverage(name) {
@@ -23,12 +24,16 @@ pub(super) fn exemptions(request: IdentifiedRequest<'_>) -> Vec<String> {
 
     let lines = by_reason.iter();
     lines
-        .map(|(reason, names)| format!("{}: {reason}", list(names)))
+        .map(|(reason, names)| format!("{}: {reason}", file.list(names, " ")))
         .collect()
 }
 
 /// Returns no line if the request's record would remember nothing.
-pub(super) fn lines(request: IdentifiedRequest<'_>, claim: &ClaimRequest) -> Vec<String> {
+pub(super) fn lines(
+    request: IdentifiedRequest<'_>,
+    claim: &ClaimRequest,
+    file: &Expansions,
+) -> Vec<String> {
     let Some(hashes) = claim.other_headers else {
         return Vec::new();
     };
@@ -44,7 +49,7 @@ pub(super) fn lines(request: IdentifiedRequest<'_>, claim: &ClaimRequest) -> Vec
         let (names, change) = if operation.is_empty() {
             ("no header".to_owned(), "adds one")
         } else {
-            (list(&operation), "changes, omits or adds one")
+            (file.list(&operation, " "), "changes, omits or adds one")
         };
 
         lines.push(format!("{hash} covers {names}"));
@@ -54,14 +59,14 @@ pub(super) fn lines(request: IdentifiedRequest<'_>, claim: &ClaimRequest) -> Vec
         lines.push(before_completion(policy));
     } else if !operation.is_empty() {
         let status = policy.mismatch_status.as_u16();
-        let names = list(&operation);
+        let names = file.list(&operation, " ");
         lines.push(format!("{status} key-reused if a retry differs in {names}"));
     }
 
     if !user.is_empty() {
         let status = policy.conflict_status.as_u16();
         let labels: Vec<&str> = user.into_iter().map(label).collect();
-        let names = list(&labels);
+        let names = file.list(&labels, " ");
         lines.push(format!(
             "{status} caller-changed if a retry differs in {names} (see caller_headers.exclude)"
         ));

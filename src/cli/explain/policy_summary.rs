@@ -3,19 +3,22 @@
 //! The patterns name every field, so that a new one does not compile until somebody has decided
 //! whether to show it.
 
-use oncegate_core::idempotency::{
-    Policy,
-    policy::{
-        CallerHeaders, FingerprintRules, ForwardAuth, InFlight, KeyRules, KeySource, ReplayRules,
-        ScopeRules, Uniqueness,
-        probe_plan::{ProbePlan, Search},
+use oncegate_core::{
+    idempotency::{
+        FieldSource, Policy,
+        policy::{
+            CallerHeaders, FingerprintRules, ForwardAuth, InFlight, KeyRules, KeySource,
+            ReplayRules, ScopeRules, Uniqueness,
+            probe_plan::{ProbePlan, Search},
+        },
+        protocol::cancel,
     },
-    protocol::cancel,
+    routes::Expansions,
 };
 
 use crate::config::{format_duration, format_size};
 
-pub(super) fn lines(policy: &Policy) -> Vec<String> {
+pub(super) fn lines(policy: &Policy, file: &Expansions) -> Vec<String> {
     let Policy {
         mode,
         methods,
@@ -53,13 +56,13 @@ pub(super) fn lines(policy: &Policy) -> Vec<String> {
         pattern: _,
     } = key;
 
-    let sources = alternatives(sources);
+    let sources = key_sources(sources, file);
     let requirement = if *required { "required" } else { "optional" };
     let mut lines = vec![
         format!("mode {}, methods {}", mode.as_str(), list(methods)),
         format!("key {sources} {requirement}, at most {max_length} bytes"),
     ];
-    lines.extend(caller_lines(scope));
+    lines.extend(caller_lines(scope, file));
 
     let in_flight = match *in_flight {
         InFlight::Reject => "reject".to_owned(),
@@ -85,12 +88,12 @@ pub(super) fn lines(policy: &Policy) -> Vec<String> {
     ]);
 
     // The remaining features are shown only if the route uses them.
-    lines.extend(replay_lines(replay, fingerprint));
+    lines.extend(replay_lines(replay, fingerprint, file));
     if let Some(template) = error_json {
         lines.push(format!("error_json {template}"));
     }
     if !reference.is_empty() {
-        lines.push(format!("reference {}", list(reference)));
+        lines.push(format!("reference {}", file.list(reference, " ")));
     }
     if !forward {
         let line =
@@ -107,7 +110,7 @@ pub(super) fn lines(policy: &Policy) -> Vec<String> {
     lines
 }
 
-fn caller_lines(rules: &ScopeRules) -> Vec<String> {
+fn caller_lines(rules: &ScopeRules, file: &Expansions) -> Vec<String> {
     let ScopeRules {
         sources,
         anonymous,
@@ -123,7 +126,10 @@ fn caller_lines(rules: &ScopeRules) -> Vec<String> {
             },
     } = rules;
 
-    let scope = list_or(sources, "[]");
+    let scope = list_or(
+        &Vec::from_iter(sources.iter().map(|one| file.name(one))),
+        "[]",
+    );
     let anonymous = anonymous.as_ref();
     let mut lines = vec![format!("scope {scope}, anonymous {anonymous}")];
 
@@ -135,7 +141,7 @@ fn caller_lines(rules: &ScopeRules) -> Vec<String> {
         headers: _,
     }) = forward_auth
     {
-        let cache_ttl = format_duration(*cache_ttl);
+        let (identity, cache_ttl) = (file.name(identity), format_duration(*cache_ttl));
         lines.push(format!(
             "forward_auth {request}, identity {identity}, cache_ttl {cache_ttl}"
         ));
@@ -181,7 +187,7 @@ fn probe_lines(plan: &ProbePlan) -> Vec<String> {
 
     let method = if body.is_some() { "POST" } else { "GET" };
     let mut lines = vec![
-        format!("probe {method} {}{service}, executed {executed}", path.0),
+        format!("probe {method} {path}{service}, executed {executed}"),
         format!("{rule}, settle {settle}"),
     ];
 
@@ -208,7 +214,11 @@ fn search_rule(search: &Search) -> String {
     format!("match {}", conditions.join(" and "))
 }
 
-fn replay_lines(replay: &ReplayRules, fingerprint: &FingerprintRules) -> Vec<String> {
+fn replay_lines(
+    replay: &ReplayRules,
+    fingerprint: &FingerprintRules,
+    file: &Expansions,
+) -> Vec<String> {
     let ReplayRules {
         authorize,
         drop_headers: _,
@@ -228,26 +238,22 @@ fn replay_lines(replay: &ReplayRules, fingerprint: &FingerprintRules) -> Vec<Str
         lines.push(format!("replay.authorize {authorize}"));
     }
     if let Some(echo) = echo {
-        lines.push(format!("replay.echo json:{}", echo.as_str()));
+        lines.push(format!("replay.echo json:{}", file.name(echo.as_str())));
     }
     lines
 }
 
 /// Names the sources of the route's key, such as `idempotency-key or query:key`.
-pub(super) fn key_sources(policy: &Policy) -> String {
-    alternatives(&policy.key.sources)
-}
-
-fn alternatives(sources: &[KeySource]) -> String {
-    let names: Vec<String> = sources.iter().map(key_source).collect();
-    names.join(" or ")
+pub(super) fn key_sources(sources: &[KeySource], file: &Expansions) -> String {
+    Vec::from_iter(sources.iter().map(|one| key_source(one, file))).join(" or ")
 }
 
 /// Returns the name of a header, or any other source as it is configured.
-pub(super) fn key_source(source: &KeySource) -> String {
-    match source.as_header() {
-        Some(name) => name.to_string(),
-        None => source.to_string(),
+pub(super) fn key_source(source: &KeySource, file: &Expansions) -> String {
+    match source {
+        KeySource::Field(FieldSource::Header(name)) => file.name(name),
+        KeySource::Combined(fields) => format!("[\"{}\"]", file.list(fields, "\", \"")),
+        KeySource::Field(_) | KeySource::RequestHash => file.name(source),
     }
 }
 

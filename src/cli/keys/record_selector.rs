@@ -8,7 +8,7 @@ use oncegate_core::{
         identity::caller::{CallerError, bearer_token},
         policy::{KeyRules, Mode, ScopeRules, ScopeSource, Uniqueness},
     },
-    routes::Route,
+    routes::{Expansions, Route},
 };
 
 use super::{AdminArgs, CliError, missing_route};
@@ -195,7 +195,7 @@ impl RecordSelector {
             return Ok(*record_id);
         }
         match last_error {
-            Some(reason) => Err(CliError::usage(settings.routes.expansions.conceal(&reason))),
+            Some(reason) => Err(CliError::usage(reason)),
             None => Err(CliError::usage("a route that is off creates no records")),
         }
     }
@@ -212,7 +212,8 @@ impl RecordSelector {
     /// Returns the ID of the record on `route`, or why the arguments do not fit that route.
     fn id_for_route(&self, route: &Route, request: &GivenRequest<'_>) -> Result<RecordId, String> {
         let (settings, policy) = (request.settings, &route.policy);
-        let key = self.key_for_route(route)?;
+        let file = &settings.routes.expansions;
+        let key = self.key_for_route(route, file)?;
 
         // The ID of a globally unique key does not depend on the caller.
         if policy.scope.uniqueness == Uniqueness::Global {
@@ -232,17 +233,18 @@ impl RecordSelector {
             credentials.token = token.and_then(|token| jwt::unverified_claims(token).ok());
             Ok(())
         });
-        let identity = identity.map_err(|error| describe_caller_error(&error, &policy.scope))?;
+        let identity =
+            identity.map_err(|error| describe_caller_error(&error, &policy.scope, file))?;
         Ok(request.identified(policy, &identity).id)
     }
 
     /// Combines the values of `--key` and, with `key.per_path`, the path, as `route` does.
-    fn key_for_route(&self, route: &Route) -> Result<IdempotencyKey, String> {
+    fn key_for_route(&self, route: &Route, file: &Expansions) -> Result<IdempotencyKey, String> {
         let rules = &route.policy.key;
 
         let mut parts = Vec::new();
         for text in &self.key {
-            parts.push(parse_key(text, rules)?);
+            parts.push(parse_key(text, rules, file)?);
         }
         let key = parts
             .into_iter()
@@ -314,7 +316,7 @@ fn print_not_found_note(settings: &Settings) {
 
 /// In a header, a key may be quoted, and the quotes are not part of it. In the query or body, they
 /// are. Quotes are therefore removed only if all fields that the route reads are headers.
-fn parse_key(text: &str, rules: &KeyRules) -> Result<IdempotencyKey, String> {
+fn parse_key(text: &str, rules: &KeyRules, file: &Expansions) -> Result<IdempotencyKey, String> {
     let has_query_or_body_source = rules.fields().count() > rules.headers().count();
     if has_query_or_body_source {
         return IdempotencyKey::from_field(text.to_owned(), rules).map_err(|_| {
@@ -328,10 +330,10 @@ fn parse_key(text: &str, rules: &KeyRules) -> Result<IdempotencyKey, String> {
         .next()
         .ok_or("a request-hash record has no key: get its ID with `oncegate explain`")?;
     IdempotencyKey::parse(text.as_bytes(), rules)
-        .map_err(|_| format!("--key is not a valid {header} value"))
+        .map_err(|_| format!("--key is not a valid {} value", file.name(header)))
 }
 
-fn describe_caller_error(error: &CallerError, scope: &ScopeRules) -> String {
+fn describe_caller_error(error: &CallerError, scope: &ScopeRules, file: &Expansions) -> String {
     match error {
         CallerError::Unknown => {
             let mut options = "--caller 'NAME: VALUE'".to_owned();
@@ -345,11 +347,10 @@ fn describe_caller_error(error: &CallerError, scope: &ScopeRules) -> String {
                 options += " and --client-cert";
             }
 
-            let sources: Vec<String> = scope.sources.iter().map(ToString::to_string).collect();
             format!(
                 "cannot identify the caller without the client's credential; pass it with \
                  {options} (`scope` lists {})",
-                sources.join(", ")
+                file.list(&scope.sources, ", ")
             )
         }
         CallerError::Body(error) => format!("cannot use --data: {}", error.description()),
@@ -357,7 +358,7 @@ fn describe_caller_error(error: &CallerError, scope: &ScopeRules) -> String {
             "--caller has a cookie that is split into chunks, which identifies nobody".to_owned()
         }
         CallerError::Unverified => {
-            let claims = scope.claim_names().join(", ");
+            let claims = file.list(scope.claim_names(), ", ");
             format!(
                 "--caller must include a Bearer token with each JWT claim that identifies the \
                  caller ({claims}), as a string or integer"

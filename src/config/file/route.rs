@@ -1,7 +1,7 @@
 //! The keys of `[defaults]` and `[[route]]`. A route inherits each of the [`Rules`] that it does
 //! not set from `[defaults]`.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use http::{HeaderName, Method};
 use oncegate_core::{
@@ -53,10 +53,11 @@ pub(in crate::config) struct RouteSelector {
     pub(in crate::config) name: Option<Located<RouteName>>,
     /// Template that the request's path must match, such as `/payments`, `/accounts/{id}/transfers`
     /// or `/files/{*rest}`.
-    #[schemars(required)]
+    #[schemars(required, extend("x-text" = "name", "x-stored-as" = "path"))]
     pub(in crate::config) path: Option<Located<PathTemplate>>,
     /// Pattern that the request's host must match, such as `api.example.com` or `*.example.com`. An
     /// empty value matches any host.
+    #[schemars(extend("x-text" = "name", "x-stored-as" = "host"))]
     pub(in crate::config) host: Located<Option<HostPattern>>,
     /// Whether the path is matched case-insensitively. Set this if the upstream ignores case.
     // This default is frozen: see `docs/upgrading.md`.
@@ -67,6 +68,7 @@ pub(in crate::config) struct RouteSelector {
     /// `form:NAME`, `query:NAME` or `header:NAME`. `!header:NAME` and `!query:NAME` hold if the
     /// field is absent. `FIELD~=PATTERN` holds if a regular expression matches the whole value of a
     /// `json:` or `xml:` field.
+    #[schemars(extend("x-text" = "name", "x-stored-as" = "when"))]
     pub(in crate::config) when: List<Condition>,
 }
 
@@ -91,6 +93,7 @@ pub(in crate::config) struct Rules {
     /// keys.
     // This default is frozen: see `docs/upgrading.md`.
     #[schemars(extend("default" = ["header:Authorization", "header:X-API-Key"]))]
+    #[schemars(extend("x-text" = "name", "x-stored-as" = "scope"))]
     pub(in crate::config) scope: List<ScopeSource>,
     /// Treatment of a request that has an idempotency key but none of the credentials in `scope`.
     /// With `reject`, it gets 400. With `share`, all such requests count as one caller. Requests
@@ -132,10 +135,12 @@ pub(in crate::config) struct Rules {
     /// Field in which oncegate adds a random UUID to each forwarded request that has a key:
     /// `json:/POINTER` or `form:NAME`. A probe or an operator can then find the request's
     /// operation. An empty value adds nothing.
+    #[schemars(extend("x-text" = "name"))]
     pub(in crate::config) stamp: Located<Option<StampField>>,
     /// Values of the request to store, so that operators can identify a record. The list has up to
     /// 8 of `json:/POINTER`, `xml:/PATH`, `header:NAME`, `form:NAME`, `query:NAME`, `path` and
     /// `key`. Each value is limited to 255 bytes. Credentials are not allowed.
+    #[schemars(extend("x-text" = "name"))]
     pub(in crate::config) reference: List<ReferenceSource>,
     /// Whether a record holds the request's path, without the query, until it is completed. The
     /// path is encrypted like a reference. It is omitted if `reference` has 8 entries. Set this to
@@ -175,6 +180,9 @@ pub(in crate::config) struct Rules {
     /// gets 503. With `bypass`, oncegate forwards it unprotected.
     #[schemars(extend("default" = "reject"))]
     pub(in crate::config) store_down: Located<OnStoreDown>,
+    // This is no key, but the table of the section as the file has it.
+    #[serde(skip)]
+    pub(in crate::config) written: Arc<str>,
 }
 
 impl Rules {
@@ -200,12 +208,14 @@ pub(in crate::config) struct Key {
     /// `sources = ["header:NAME"]`.
     // This default is frozen: see `docs/upgrading.md`.
     #[schemars(extend("default" = "Idempotency-Key"))]
+    #[schemars(extend("x-text" = "name", "x-stored-as" = "key.sources"))]
     pub(in crate::config) header: Located<HeaderName>,
     /// Places to look for the key: `header:NAME`, `json:/POINTER`, `xml:/PATH`, `form:NAME` or
     /// `query:NAME`. oncegate uses the first one that is present. On a `[[route]]`, the last entry
     /// can be `request-hash`. A nested list combines several fields into one key. Set either this
     /// or `header`.
     #[schemars(extend("default" = ["header:Idempotency-Key"]))]
+    #[schemars(extend("x-text" = "name", "x-stored-as" = "key.sources"))]
     pub(in crate::config) sources: List<KeySource>,
     /// Time after a request ends in which `request-hash` counts an identical request as a retry.
     /// That holds even if the repetition is intentional. The time that the request's upload took is
@@ -250,8 +260,10 @@ pub(in crate::config) struct Fingerprint {
     pub(in crate::config) body: Located<BodyFormat>,
     /// Parts of the body that the comparison ignores. They are JSON Pointers for `json`, paths for
     /// `xml`, and field names for `form`. In a JSON array, `*` is each element.
+    #[schemars(extend("x-text" = "name", "x-stored-as" = "fingerprint.ignore"))]
     pub(in crate::config) ignore: List<String>,
     /// Headers to compare in addition to `Content-Type` and `Content-Encoding`.
+    #[schemars(extend("x-text" = "name", "x-stored-as" = "fingerprint.headers"))]
     pub(in crate::config) headers: List<HeaderName>,
 }
 
@@ -259,14 +271,17 @@ pub(in crate::config) struct Fingerprint {
 #[derive(Clone, Deserialize, JsonSchema)]
 pub(in crate::config) struct ForwardAuth {
     /// Request to send upstream with the caller's credentials, such as `GET /me`.
+    #[schemars(extend("x-text" = "value", "x-stored-as" = "forward_auth.request"))]
     pub(in crate::config) request: Located<Option<LookupRequest>>,
     /// [Template](json-templates.md#lookups) of the body, if `request` is a `POST`.
     pub(in crate::config) body: JsonTable,
     /// Field of a 2xx response that holds the caller's ID: `json:/POINTER`, `xml:/PATH` or
     /// `header:NAME`.
+    #[schemars(extend("x-text" = "name", "x-stored-as" = "forward_auth.identity"))]
     pub(in crate::config) identity: Located<Option<ResponseField>>,
     /// Credential headers that the request verifies, besides `Authorization` and `Cookie`. They are
     /// sent with it. They may change between attempts.
+    #[schemars(extend("x-text" = "name", "x-stored-as" = "forward_auth.headers"))]
     pub(in crate::config) headers: List<HeaderName>,
     /// Time for which an ID is reused for identical lookups. `0s` disables the cache.
     #[schemars(extend("default" = "0s"))]
@@ -279,15 +294,18 @@ pub(in crate::config) struct ForwardAuth {
 pub(in crate::config) struct CallerHeaders {
     /// Additional headers that must not differ in a retry. A retry in which one differs gets 409
     /// `caller-changed`.
+    #[schemars(extend("x-text" = "name"))]
     pub(in crate::config) include: List<HeaderName>,
     /// Headers that may differ in a retry, although they are named like a tenant or credential
     /// header, or are compared as [other headers](other-headers.md). `Cookie` stands for all
     /// cookies.
+    #[schemars(extend("x-text" = "name"))]
     pub(in crate::config) exclude: List<HeaderName>,
     /// Headers that a field of the body stands for, such as `{ "X-Token" = "json:/token" }`. A
     /// field is `json:/POINTER`, `form:NAME` or `xml:/PATH`. oncegate [identifies the
     /// caller](body-credentials.md) as if the request had those headers, and forwards it unchanged.
     #[schemars(extend("default" = {}, "x-type" = "table"))]
+    #[schemars(extend("x-text" = "name", "x-stored-as" = "caller_headers.from_body"))]
     pub(in crate::config) from_body: BTreeMap<String, Located<BodyField>>,
 }
 
@@ -301,9 +319,11 @@ pub(in crate::config) struct Probe {
     pub(in crate::config) upstream: Located<Option<LookupService>>,
     /// Path and query of the probe, such as `/payments?reference={stamp}`. The probe uses
     /// the caller's credentials. The value can contain [placeholders](probes.md#placeholders).
+    #[schemars(extend("x-text" = "value"))]
     pub(in crate::config) path: Located<Option<ProbePath>>,
     /// [Template](json-templates.md#probes) of a body, with which the probe is a `POST` instead of a
     /// `GET`.
+    #[schemars(extend("x-text" = "value", "x-stored-as" = "probe.body"))]
     pub(in crate::config) body: JsonTable,
     /// Location of the array, if the response is a list: `json:/POINTER`, or `json:` for the whole
     /// body.
@@ -313,7 +333,7 @@ pub(in crate::config) struct Probe {
     /// `{ "/reference" = "{stamp}", "/status" = "paid" }`. Without `results`, they are members of
     /// the whole body. See [When `match` is required](probes.md#when-match-is-required).
     #[serde(rename = "match")]
-    #[schemars(extend("default" = {}, "x-type" = "table"))]
+    #[schemars(extend("default" = {}, "x-type" = "table", "x-text" = "value"))]
     pub(in crate::config) conditions: BTreeMap<String, Located<Template>>,
     /// Member that tells when an element was created or changed, such as `/created_at`. Its value
     /// is in RFC 3339 format or in Unix seconds. An element from before the first attempt is then
@@ -324,6 +344,7 @@ pub(in crate::config) struct Probe {
     /// list means that.
     pub(in crate::config) total: Located<Option<ResponseField>>,
     /// Path whose response is replayed instead of the element, such as `/payments/{result:/id}`.
+    #[schemars(extend("x-text" = "value"))]
     pub(in crate::config) fetch: Located<Option<ProbePath>>,
     /// [Template](json-templates.md#probes) that is replayed instead of the element, such as
     /// `{ id = "{result:/id}" }`.
@@ -368,8 +389,10 @@ pub(in crate::config) struct Replay {
     /// Request to send upstream with the caller's credentials before each replay, such as
     /// `GET /me`. Only a 2xx allows the replay. The client gets a 4xx or 5xx instead, but never a
     /// redirect. An empty value disables the check.
+    #[schemars(extend("x-text" = "value", "x-stored-as" = "replay.authorize"))]
     pub(in crate::config) authorize: Located<Option<AuthorizeRequest>>,
     /// JSON field that may differ in a retry, such as `json:/id` for JSON-RPC. oncegate copies it
     /// from the retry into the replay. An empty value disables this.
+    #[schemars(extend("x-text" = "name"))]
     pub(in crate::config) echo: Located<Option<EchoField>>,
 }

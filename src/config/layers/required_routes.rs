@@ -71,6 +71,7 @@ impl RequiredRoute {
         let mut rules = defaults.clone();
         rules.methods = Located::new(vec![method], span.clone());
         rules.key.required = Located::new(true, span);
+        rules.written = serde_json::json!({ "--require": name }).to_string().into();
 
         Route { selector, rules }
     }

@@ -65,13 +65,7 @@ impl FromText for AuthorizeRequest {
 
 /// The value of `forward_auth.request`.
 #[derive(Clone)]
-pub(in crate::config) struct LookupRequest(AuthorizeRequest);
-
-impl From<LookupRequest> for AuthorizeRequest {
-    fn from(request: LookupRequest) -> Self {
-        request.0
-    }
-}
+pub(in crate::config) struct LookupRequest(pub(in crate::config) AuthorizeRequest);
 
 impl FromText for LookupRequest {
     const EXPECTED: &'static str = AuthorizeRequest::EXPECTED;
@@ -116,7 +110,6 @@ fn parse_request(
         return Ok(AuthorizeRequest {
             method: method.clone(),
             target,
-            written: None,
         });
     }
 

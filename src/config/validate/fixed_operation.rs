@@ -4,7 +4,7 @@
 use oncegate_core::idempotency::{
     FieldSource,
     policy::{
-        Mode, Policy,
+        Mode, Policy, Written,
         condition::{Condition, Test},
         json_template::{JsonTemplate, Slot},
         probe_plan::{Placeholder, ProbePath},
@@ -25,7 +25,7 @@ const OPERATION_MEMBERS: [&str; 6] = [
 ];
 
 /// Checks `policy`, which was built from `rules`. `when` has the conditions of its route.
-pub(super) fn check(rules: &Rules, when: &[Condition], policy: &Policy, sink: &mut Sink) {
+pub(super) fn check(rules: &Rules, when: &[Written<Condition>], policy: &Policy, sink: &mut Sink) {
     let lookup = policy.scope.forward_auth.as_ref();
     let lookup_body = lookup.and_then(|auth| auth.body.as_ref());
     let probe = policy
@@ -52,7 +52,7 @@ struct Selectors<'a> {
 }
 
 impl<'a> Selectors<'a> {
-    fn new(when: &'a [Condition], policy: &'a Policy) -> Self {
+    fn new(when: &'a [Written<Condition>], policy: &'a Policy) -> Self {
         // `when` may also tell kinds of credential apart, and the request needs the client's.
         let is_credential = |field: &FieldSource| match field {
             FieldSource::Header(name) => policy.scope.lookup_headers().contains(name),
@@ -66,7 +66,7 @@ impl<'a> Selectors<'a> {
 
         let when = when.iter().filter(|one| !is_credential(&one.field));
         Self {
-            when: when.collect(),
+            when: when.map(Written::expanded).collect(),
             policy,
         }
     }

@@ -108,8 +108,8 @@ fn resolve_plan(
     let lookup_service = probe.upstream.value.as_ref();
     Some(ProbePlan {
         upstream: lookup_service.map(|service| service.0.to_string()),
-        path: probe_path.clone(),
-        body,
+        path: sink.written(probe_path.clone(), &probe.path.span),
+        body: body.map(|body| Box::new(sink.written(body, &probe.body.0.span))),
         executed,
         not_executed,
         search: search.map(Box::new),
@@ -251,7 +251,7 @@ fn build_search(probe: &Probe, sink: &mut Sink) -> Search {
 
         conditions.push(MatchCondition {
             pointer,
-            value: template.value.clone(),
+            value: sink.written(template.value.clone(), &template.span),
         });
     }
 
@@ -260,7 +260,7 @@ fn build_search(probe: &Probe, sink: &mut Sink) -> Search {
         conditions,
         timestamp: probe.timestamp.value.clone().map(|pointer| pointer.0),
         total: probe.total.value.clone().map(|field| field.0),
-        fetch: probe.fetch.value.clone(),
+        fetch: sink.optional(&probe.fetch),
         response: json_templates::resolve_probe_response(&probe.response, sink),
     }
 }

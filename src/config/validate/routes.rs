@@ -18,7 +18,7 @@ use oncegate_core::{
 };
 
 use super::{
-    Credentials, body_credentials, conditions, distinct_values, echo, fixed_operation,
+    Credentials, body_credentials, conditions, distinct, distinct_values, echo, fixed_operation,
     json_templates, key_sources, outcome, probe, reference, route_rules, scope, unlisted_proxy,
     values,
 };
@@ -54,6 +54,7 @@ pub(super) fn resolve_defaults(
         // `[defaults]` is numbered after the last route.
         index: file.routes.len(),
         own_fields: OwnFields::default(),
+        written: Arc::clone(&file.defaults.written),
     }
 }
 
@@ -94,11 +95,13 @@ pub(super) fn resolve(
         let Some(path) = path else {
             continue;
         };
+        let when = selector.when.value.iter();
+        let when = Vec::from_iter(when.map(|one| sink.written(one.value.clone(), &one.span)));
         let matcher = Matcher {
-            path: path.value.clone().written_as(sink.written(path)),
-            host: selector.host.value.clone(),
+            path: sink.written(path.value.clone(), &path.span),
+            host: sink.optional(&selector.host),
             ignore_case: selector.ignore_case.value,
-            when: distinct_values(&selector.when),
+            when: distinct(&when),
         };
         fixed_operation::check(&rules, &matcher.when, &policy, sink);
 
@@ -109,6 +112,7 @@ pub(super) fn resolve(
             policy,
             index: routes.len(),
             own_fields,
+            written: Arc::clone(&section.rules.written),
         }));
     }
 
@@ -206,7 +210,7 @@ fn resolve_policy(
         replay: ReplayRules {
             drop_headers: distinct_values(&rules.replay.drop_headers),
             keep_headers: distinct_values(&rules.replay.keep_headers),
-            authorize: sink.request(&rules.replay.authorize),
+            authorize: sink.optional(&rules.replay.authorize),
         },
         reference,
         keep_path,

@@ -120,8 +120,7 @@ fn resolve_forward_auth(rules: &Rules, sink: &mut Sink) -> Option<ForwardAuth> {
     }
 
     let table = &rules.forward_auth;
-    let (Some(request), Some(identity)) = (sink.request(&table.request), &table.identity.value)
-    else {
+    let (Some(request), Some(identity)) = (&table.request.value, &table.identity.value) else {
         if !sink.is_invalid(&table.request) && !sink.is_invalid(&table.identity) {
             let message =
                 "`forward-auth` requires `forward_auth.request` and `forward_auth.identity`";
@@ -132,6 +131,7 @@ fn resolve_forward_auth(rules: &Rules, sink: &mut Sink) -> Option<ForwardAuth> {
         return None;
     };
 
+    let request = sink.written(request.0.clone(), &table.request.span);
     if request.method == Method::HEAD && identity.0.reads_body() {
         let span = later_span(table.request.span.as_ref(), table.identity.span.as_ref());
         let message =

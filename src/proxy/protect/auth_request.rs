@@ -16,7 +16,7 @@ use oncegate_core::{
             received::is_forwarding,
         },
         message::request::filter_headers,
-        policy::{AuthorizeRequest, Mode},
+        policy::{AuthorizeRequest, Mode, Written},
         record::response::ECHO_HASH_HEADER,
     },
     routes::{Route, canonical},
@@ -91,7 +91,7 @@ impl AuthResponse {
     pub(super) fn into_logged_out(
         self,
         route: &RouteName,
-        endpoint: &AuthorizeRequest,
+        endpoint: &Written<AuthorizeRequest>,
         cause: Cause,
     ) -> LoggedOut {
         static WARNINGS: LogLimiter<60> = LogLimiter::new();

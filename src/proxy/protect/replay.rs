@@ -9,7 +9,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{Request, StatusCode};
 use oncegate_core::idempotency::{
-    Overload, Rejection, StoredResponse, policy::AuthorizeRequest, protocol::acquire::UpstreamNeed,
+    Overload, Rejection, StoredResponse,
+    policy::{AuthorizeRequest, Written},
+    protocol::acquire::UpstreamNeed,
     record::response::BODY_HASH_HEADER,
 };
 use tokio::time::Instant;
@@ -110,7 +112,7 @@ pub(super) async fn replay(
 
 async fn authorize_when_up(
     operation: &Operation<'_>,
-    endpoint: &AuthorizeRequest,
+    endpoint: &Written<AuthorizeRequest>,
     mut wait: WaitState,
     access: &mut AccessLog,
 ) -> Result<Authorization, ProxyError> {
@@ -143,7 +145,7 @@ async fn authorize_when_up(
 async fn authorize(
     operation: &Operation<'_>,
     destination: &Destination,
-    endpoint: &AuthorizeRequest,
+    endpoint: &Written<AuthorizeRequest>,
     log: &CallLog,
 ) -> Result<Authorization, ProxyError> {
     let Operation { context, route, .. } = *operation;
@@ -181,7 +183,11 @@ async fn authorize(
 }
 
 /// Returns the error for the client. Also logs the failure, unless its cause is logged elsewhere.
-fn report_failure(endpoint: &AuthorizeRequest, error: &AuthError, log: &CallLog) -> ProxyError {
+fn report_failure(
+    endpoint: &Written<AuthorizeRequest>,
+    error: &AuthError,
+    log: &CallLog,
+) -> ProxyError {
     let for_client = match error {
         AuthError::Overloaded => return Overload::UpstreamConnections.into(),
         AuthError::Draining => return Rejection::Draining.into(),

@@ -29,7 +29,7 @@ use oncegate_core::{
         WallMillis,
         identity::caller::{BodyCredentials, VerifiedIdentity},
         message::JsonPointer,
-        policy::{Anonymous, BodyFormat, Mode, ScopeSource},
+        policy::{Anonymous, BodyFormat, Mode, ScopeSource, condition::Condition},
         samples,
     },
     routes::{HostPattern, Route, RouteTable, samples::route},
@@ -301,12 +301,12 @@ fn table(policy: &Policy) -> RouteTable {
     let by_path = route(0, "path", "/orders/{id}");
 
     let mut by_host = route(1, "host", "/pay/{*rest}");
-    by_host.matcher.host = Some(HostPattern::parse("*.example").expect("a host pattern"));
+    by_host.matcher.host = Some(HostPattern::parse("*.example").expect("a host pattern").into());
     by_host.matcher.ignore_case = true;
 
     let mut by_condition = route(2, "when", "/rpc");
     by_condition.matcher.when = ["query:v=1", "json:/method=pay"]
-        .map(|text| text.parse().expect("a condition"))
+        .map(|text| text.parse::<Condition>().expect("a condition").into())
         .into();
 
     let [by_pattern, by_position] = [
@@ -315,7 +315,7 @@ fn table(policy: &Policy) -> RouteTable {
     ]
     .map(|(index, name, condition)| {
         let mut route = route(index, name, "/match");
-        route.matcher.when = vec![condition.parse().expect("a condition")];
+        route.matcher.when = vec![condition.parse::<Condition>().expect("a condition").into()];
         route
     });
 

@@ -73,7 +73,7 @@ fn probe() -> OnUnknown {
     OnUnknown::Probe(ProbePlan {
         body: None,
         upstream: None,
-        path: ProbePath::parse("/payments/{key}").expect("a path"),
+        path: ProbePath::parse("/payments/{key}").expect("a path").into(),
         search: None,
         status: None,
         executed: Vec::new(),

@@ -9,8 +9,8 @@ use http::StatusCode;
 pub use self::template::{ProbePath, Template, Values, escape};
 pub use super::placeholder::Placeholder;
 use super::{
-    StatusPattern,
-    json_template::{JsonTemplate, json_string},
+    StatusPattern, Written,
+    json_template::{JsonTemplate, Slot, json_string},
 };
 use crate::idempotency::message::{FieldSource, JsonPointer, RawJson};
 
@@ -20,9 +20,9 @@ pub struct ProbePlan {
     /// The URL of a lookup service that receives the probes, or `None` to probe the upstream.
     pub upstream: Option<String>,
     /// The path and query of the request.
-    pub path: ProbePath,
+    pub path: Written<ProbePath>,
     /// The body with which the request is a `POST`, or `None` for a `GET`.
-    pub body: Option<JsonTemplate>,
+    pub body: Option<Box<Written<JsonTemplate>>>,
     /// In a probe by status, the statuses that mean "executed". In a search, the statuses of a
     /// response whose body can be searched.
     pub executed: Vec<StatusPattern>,
@@ -61,7 +61,7 @@ pub struct Search {
     pub total: Option<FieldSource>,
     /// `probe.fetch`: the path and query of a second request. Its response is replayed instead of
     /// the element that was found.
-    pub fetch: Option<ProbePath>,
+    pub fetch: Option<Written<ProbePath>>,
     /// `probe.response`: what is replayed instead of the element, with values from it.
     pub response: Option<JsonTemplate>,
 }
@@ -70,9 +70,9 @@ pub struct Search {
 #[derive(Debug, PartialEq, Eq)]
 pub struct ProbeRequest {
     /// The path and query.
-    pub target: String,
+    pub target: Written<String>,
     /// The JSON body of a `POST`, or `None` for a `GET`.
-    pub body: Option<String>,
+    pub body: Option<Written<String>>,
 }
 
 /// An entry of `probe.match`, such as `"/reference" = "{stamp}"`.
@@ -81,7 +81,7 @@ pub struct MatchCondition {
     /// The location of a member in an element.
     pub pointer: JsonPointer,
     /// The value that the member must have.
-    pub value: Template,
+    pub value: Written<Template>,
 }
 
 impl ProbePlan {
@@ -95,24 +95,29 @@ impl ProbePlan {
         values: Values<'_>,
         literals: &HashSet<Placeholder>,
     ) -> Result<ProbeRequest, String> {
-        let fill = |body: &JsonTemplate| {
-            body.fill(|slot| {
-                let value = template::usable_value(values, &slot.name, &slot.placeholder)?;
+        let value_of = |slot: &Slot| {
+            let value = template::usable_value(values, &slot.name, &slot.placeholder)?;
 
-                // The decoy of a number may not be one.
-                let is_literal =
-                    literals.contains(&slot.placeholder) && RawJson::parse(&value).is_ok();
-                Ok::<_, String>(if is_literal {
-                    value
-                } else {
-                    json_string(&value)
-                })
+            // The decoy of a number may not be one.
+            let is_literal = literals.contains(&slot.placeholder) && RawJson::parse(&value).is_ok();
+            Ok::<_, String>(if is_literal {
+                value
+            } else {
+                json_string(&value)
             })
+        };
+        let fill = |body: &Written<JsonTemplate>| {
+            let replacements = body.slots().iter().filter_map(|slot| {
+                let name = json_string(&format!("{{{}}}", slot.name));
+                Some((name, value_of(slot).ok()?))
+            });
+            let document = body.fill(value_of);
+            document.map(|document| body.filled(document, replacements))
         };
 
         Ok(ProbeRequest {
-            target: self.path.target(values)?,
-            body: self.body.as_ref().map(fill).transpose()?,
+            target: self.path.fill(values)?,
+            body: self.body.as_deref().map(fill).transpose()?,
         })
     }
 
@@ -122,7 +127,7 @@ impl ProbePlan {
         let conditions = self.search.iter().flat_map(|search| &search.conditions);
         let in_match = conditions.flat_map(|condition| condition.value.placeholders());
         let in_path = self.path.0.placeholders();
-        let slots = self.body.iter().flat_map(JsonTemplate::slots);
+        let slots = self.body.iter().flat_map(|body| body.slots());
 
         in_match
             .chain(in_path)
@@ -140,7 +145,7 @@ impl ProbePlan {
 
     /// Returns `probe.fetch`.
     pub fn fetch(&self) -> Option<&ProbePath> {
-        self.search.as_ref()?.fetch.as_ref()
+        self.search.as_ref()?.fetch.as_deref()
     }
 
     /// Returns whether "executed" means that the operation has succeeded, and not only that the API

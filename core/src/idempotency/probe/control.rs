@@ -144,7 +144,7 @@ mod tests {
     /// probe, status 200 means "executed", 410 means "not executed", and any other means neither.
     fn control(path: &str, status: u16) -> Option<Control> {
         let plan = ProbePlan {
-            path: ProbePath::parse(path).unwrap(),
+            path: ProbePath::parse(path).unwrap().into(),
             not_executed: vec![StatusPattern::Exact(410)],
             ..samples::probe_plan(None)
         };

@@ -252,6 +252,8 @@ impl Role {
 }
 
 struct ExpectedMember<'s> {
+    /// What is printed in place of a `value` that has a part from `${…}`.
+    written: Option<&'s str>,
     pointer: &'s JsonPointer,
     role: Role,
     value: String,
@@ -463,11 +465,13 @@ impl Search {
         for condition in &self.conditions {
             let value = condition
                 .value
+                .expanded()
                 .text(values)
                 .map_err(InconclusiveReason::UnusablePlaceholder)?;
             members.push(ExpectedMember {
                 pointer: &condition.pointer,
                 role: Role::of(&condition.value),
+                written: condition.value.text(),
                 number: Number::parse(&value),
                 value,
             });
@@ -540,7 +544,8 @@ impl Search {
         let mut lines = Vec::new();
         for member in expected.differences(element) {
             let found = describe_member(member.pointer, element);
-            lines.push(format!("{found}, expected {:?}", member.value));
+            let shown = member.written.unwrap_or(&member.value);
+            lines.push(format!("{found}, expected {shown:?}"));
         }
         if let Some(timestamp) = &self.timestamp {
             lines.push(describe_member(timestamp, element));
@@ -643,7 +648,7 @@ mod tests {
     fn by_status(settings: &[Setting]) -> ProbePlan {
         let mut plan = samples::probe_plan(None);
         if settings.contains(&Since) {
-            plan.path = ProbePath::parse("/p/{since}").unwrap();
+            plan.path = ProbePath::parse("/p/{since}").unwrap().into();
         }
         plan
     }
@@ -653,7 +658,7 @@ mod tests {
         let pointer = |text| JsonPointer::parse(text).unwrap();
         let has_stamp = MatchCondition {
             pointer: pointer("/r"),
-            value: Template::parse("{stamp}").unwrap(),
+            value: Template::parse("{stamp}").unwrap().into(),
         };
         let total = "header:total".parse().unwrap();
 
@@ -786,7 +791,7 @@ mod tests {
         plan.search.as_mut().unwrap().conditions = [("/r", identifier), ("/s", "paid")]
             .map(|(pointer, value)| MatchCondition {
                 pointer: JsonPointer::parse(pointer).unwrap(),
-                value: Template::parse(value).unwrap(),
+                value: Template::parse(value).unwrap().into(),
             })
             .to_vec();
         plan
@@ -832,7 +837,7 @@ mod tests {
         for (identifier, expected) in [("{key}", NotExecuted), ("{stamp}", Inconclusive)] {
             let mut plan = search_with_state(identifier, &[Results, Total]);
             plan.search.as_mut().unwrap().conditions[1].value =
-                Template::parse("{json:/amount}").unwrap();
+                Template::parse("{json:/amount}").unwrap().into();
 
             assert_conclusion(&plan, &Response::ok("1", r#"[{M, "s": 1}]"#), expected);
         }

@@ -10,7 +10,7 @@ use std::{
 
 use crate::{
     idempotency::{FieldSource, policy::condition::Test},
-    routes::{HostPattern, Matcher, Route, template::FoldedSegment},
+    routes::{Matcher, Route, template::FoldedSegment},
 };
 
 const ROOT: NodeId = 0;
@@ -92,7 +92,7 @@ impl Matcher {
             }
         }
 
-        let labels = self.host.iter().flat_map(HostPattern::labels_from_right);
+        let labels = self.host.iter().flat_map(|host| host.labels_from_right());
         for (position, text) in labels.enumerate() {
             require(Place::Label(position), text);
         }

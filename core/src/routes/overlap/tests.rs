@@ -27,8 +27,11 @@ fn route(text: &str) -> Route {
             "any-case" => route.matcher.ignore_case = true,
             "shadow" => route.policy.mode = Mode::Shadow,
             "hash" => route.policy.key.sources = vec![KeySource::RequestHash],
-            _ if word.contains(':') => route.matcher.when.push(word.parse().unwrap()),
-            _ => route.matcher.host = Some(HostPattern::parse(word).unwrap()),
+            _ if word.contains(':') => route
+                .matcher
+                .when
+                .push(word.parse::<Condition>().unwrap().into()),
+            _ => route.matcher.host = Some(HostPattern::parse(word).unwrap().into()),
         }
     }
     route

@@ -13,7 +13,7 @@ use oncegate_core::idempotency::{
     ProbePlan, StoredBody, StoredResponse,
     message::RawJson,
     policy::{
-        Policy,
+        Policy, Written,
         probe_plan::{Placeholder, ProbePath, ProbeRequest, Search, Values},
     },
     probe::{
@@ -202,7 +202,7 @@ impl<'a> Probe<'a> {
     async fn fetch(
         &mut self,
         plan: &ProbePlan,
-        path: &ProbePath,
+        path: &Written<ProbePath>,
         element: RawJson<'_>,
         values: Values<'_>,
     ) -> Result<Fetched, Failure> {
@@ -213,7 +213,7 @@ impl<'a> Probe<'a> {
                 values(placeholder)
             }
         };
-        let target = path.target(&values_with_result)?;
+        let target = path.fill(&values_with_result)?;
 
         let request = ProbeRequest {
             target: target.clone(),

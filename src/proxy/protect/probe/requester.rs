@@ -114,7 +114,8 @@ impl Requester<'_> {
             });
         }
 
-        let request = Request::from_parts(head?, body.unwrap_or_default().into());
+        let body = body.as_deref().cloned().unwrap_or_default();
+        let request = Request::from_parts(head?, body.into());
         let address = LastAddress::default();
         let sending = self.send(plan, label, request, &address);
         let result = timeout(settings.response_timeout, sending).await;
@@ -150,7 +151,6 @@ impl Requester<'_> {
                 Method::GET
             },
             target,
-            written: None,
         };
         let mut head =
             auth_request::with_credentials(self.head, self.caller_headers, policy, &endpoint)

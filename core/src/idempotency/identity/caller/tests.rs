@@ -1,7 +1,7 @@
 //! Tests for caller identification and record IDs.
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
-use http::{HeaderMap, HeaderName, HeaderValue};
+use http::{HeaderMap, HeaderName, HeaderValue, Method};
 use proptest::prelude::*;
 
 use super::{
@@ -13,7 +13,9 @@ use super::{
 };
 use crate::idempotency::{
     HashKey, IdempotencyKey, IdentifiedRequest, PeerKind, Policy, ReceivedRequest,
-    policy::{Anonymous, KeyRules, KeySource, ScopeRules, ScopeSource, Uniqueness},
+    policy::{
+        Anonymous, AuthorizeRequest, KeyRules, KeySource, ScopeRules, ScopeSource, Uniqueness,
+    },
     samples,
 };
 
@@ -1304,7 +1306,11 @@ fn request_without_the_verified_claim_is_rejected() {
 fn forward_auth_verifies_the_caller_and_its_tag_covers_the_endpoint() {
     let identify = |target: &str, user| {
         let mut rules = forward_auth();
-        rules.forward_auth.as_mut().unwrap().request.target = target.parse().unwrap();
+        let request = AuthorizeRequest {
+            method: Method::GET,
+            target: target.parse().unwrap(),
+        };
+        rules.forward_auth.as_mut().unwrap().request = request.into();
         let verified = VerifiedIdentity {
             upstream: Some(UpstreamIdentity::new(user)),
             ..VerifiedIdentity::default()

@@ -5,7 +5,7 @@ use std::fmt;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
-use crate::idempotency::policy::placeholder::Placeholder;
+use crate::idempotency::policy::{Written, placeholder::Placeholder};
 
 /// Percent-encodes all but the unreserved characters (RFC 3986 §2.3).
 pub fn escape(value: &str) -> String {
@@ -148,7 +148,7 @@ fn is_dot_segment(segment: &str) -> bool {
 }
 
 /// The path and optional query of a probe.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 pub struct ProbePath(pub Template);
 
 impl ProbePath {
@@ -207,6 +207,20 @@ impl ProbePath {
                 Err("is not a single path segment; put it in the query instead")
             }
         })
+    }
+}
+
+impl Written<ProbePath> {
+    /// Returns the [target](ProbePath::target), which is printed with the references of the path.
+    ///
+    /// # Errors
+    /// Fails if there is no target.
+    pub fn fill(&self, values: Values<'_>) -> Result<Written<String>, String> {
+        let replacements = self.0.parts.iter().filter_map(|part| {
+            let value = values(&part.placeholder)?;
+            Some((format!("{{{}}}", part.name), escape(&value)))
+        });
+        Ok(self.filled(self.target(values)?, replacements))
     }
 }
 

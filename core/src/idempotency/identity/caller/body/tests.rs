@@ -33,8 +33,8 @@ fn with_lookup(names: &[&str], verified: &[&'static str]) -> ScopeRules {
         request: AuthorizeRequest {
             method: Method::GET,
             target: "/me".parse().unwrap(),
-            written: None,
-        },
+        }
+        .into(),
         identity: "json:/id".parse().unwrap(),
         headers: verified
             .iter()
