@@ -286,16 +286,17 @@ fn rule_out_empty_result(fetched: &Fetched) -> Result<(), Failure> {
 
 /// Returns the `Location` for the resource at `target`, which was built from `path`.
 ///
-/// The query is omitted if `path` has a placeholder for a field of the client's request. That field
-/// may be a credential, which must not be stored.
-fn location_to_store<'t>(path: &ProbePath, target: &'t str) -> &'t str {
+/// The query is omitted if it has a value from `${…}`, or if `path` has a placeholder for a field of
+/// the client's request. Either may be a credential, which must not be stored or replayed.
+fn location_to_store<'t>(path: &ProbePath, target: &'t Written<String>) -> &'t str {
     let has_request_field = path
         .0
         .placeholders()
         .any(|placeholder| matches!(placeholder, Placeholder::Field(_)));
+    let is_literal = |query: &str| target.text().is_none_or(|text| text.ends_with(query));
 
     match target.split_once('?') {
-        Some((without_query, _query)) if has_request_field => without_query,
+        Some((without_query, query)) if has_request_field || !is_literal(query) => without_query,
         Some(_) | None => target,
     }
 }
