@@ -1,14 +1,17 @@
 //! Checks that a client cannot choose what a lookup or a probe by POST does. It could otherwise
 //! make oncegate repeat a write, even in a background check.
 
-use oncegate_core::idempotency::{
-    FieldSource,
-    policy::{
-        Mode, Policy, Written,
-        condition::{Condition, Test},
-        json_template::{JsonTemplate, Slot},
-        probe_plan::{Placeholder, ProbePath},
+use oncegate_core::{
+    idempotency::{
+        FieldSource,
+        policy::{
+            Mode, Policy, Written,
+            condition::{Condition, Test},
+            json_template::{JsonTemplate, Slot},
+            probe_plan::{Placeholder, ProbePath},
+        },
     },
+    routes::canonical,
 };
 
 use crate::config::{file::Rules, sink::Sink, value::Span};
@@ -23,6 +26,9 @@ const OPERATION_MEMBERS: [&str; 6] = [
     "/method",
     "/_method",
 ];
+
+/// Stands for the value of one placeholder in a target. It needs no escape.
+const MARK: &str = "~placeholder~";
 
 /// Checks `policy`, which was built from `rules`. `when` has the conditions of its route.
 pub(super) fn check(rules: &Rules, when: &[Written<Condition>], policy: &Policy, sink: &mut Sink) {
@@ -86,20 +92,24 @@ impl<'a> Selectors<'a> {
     }
 
     fn check_path(&self, path: &ProbePath, span: &Option<Span>, sink: &mut Sink) {
-        let text = path.0.to_string();
-        let (without_query, query) = text.split_once('?').unwrap_or((&text, ""));
-
         for (name, placeholder) in path.0.named_placeholders() {
-            // The last segment names the operation in `/rpc/{op}`, and its object in `/orders/{id}`.
-            let braced = format!("{{{name}}}");
-            let is_last_segment = without_query.trim_end_matches('/').ends_with(&braced);
+            // The target shows where this placeholder goes, whatever characters its name has.
+            let value = |other: &Placeholder| if other == placeholder { MARK } else { "x" };
+            let Ok(target) = path.target(&|other| Some(value(other).to_owned())) else {
+                continue;
+            };
+            let (in_path, query) = target.split_once('?').unwrap_or((&target, ""));
 
-            let mut parameters = query.split('&').filter_map(|pair| pair.split_once('='));
-            let is_in_selector = parameters.any(|(parameter, value)| {
-                value.contains(&braced) && self.is_at(&format!("/{parameter}"))
+            let is_in_selector = query.split('&').any(|pair| {
+                let (parameter, value) = pair.split_once('=').unwrap_or((pair, ""));
+                parameter.contains(MARK)
+                    || (value.contains(MARK) && self.is_at(&format!("/{parameter}")))
             });
 
-            if is_last_segment || is_in_selector || self.is_read_by(placeholder) {
+            if selects_endpoint(placeholder, in_path)
+                || is_in_selector
+                || self.is_read_by(placeholder)
+            {
                 reject(name, span, sink);
             }
         }
@@ -127,6 +137,27 @@ impl<'a> Selectors<'a> {
         let mut conditions = self.when.iter();
         conditions.any(|one| one.field.is_same_field(field) && one.test != Test::Present)
             && !placeholder.identifies_operation(&self.policy.key)
+    }
+}
+
+/// Returns whether `placeholder`, which is at each [`MARK`] in `path`, can choose the endpoint.
+fn selects_endpoint(placeholder: &Placeholder, path: &str) -> bool {
+    let Some((_, after)) = path.rsplit_once(MARK) else {
+        return false;
+    };
+
+    match placeholder {
+        // Any segment can name the operation, as in `/rpc/{json:/op}/run`.
+        Placeholder::Key | Placeholder::Field(_) | Placeholder::Result(_) => true,
+        // These may name a tenant or an object, as in `/shops/{shop}/search`. But the last segment
+        // names the operation in `/rpc/{op}.json`, and what it changes in `/orders/{stamp}`.
+        Placeholder::Parameter(_)
+        | Placeholder::RecordId
+        | Placeholder::Stamp
+        | Placeholder::Since => {
+            let later_segments = after.find('/').map_or("/", |start| &after[start..]);
+            canonical(later_segments) == "/"
+        }
     }
 }
 
