@@ -24,6 +24,15 @@ pub(super) struct Interpolated {
     pub(super) references: Vec<Expansion>,
 }
 
+impl Interpolated {
+    pub(super) fn without_references(&self) -> String {
+        let remove = |text: String, reference: &Expansion| text.replace(&reference.written, "");
+        self.references
+            .iter()
+            .fold(self.whole.written.clone(), remove)
+    }
+}
+
 /// Adds the expansions within `value`, which has the given `schema` and dotted `path`.
 pub(super) fn collect(
     value: &Spanned<DeValue<'_>>,

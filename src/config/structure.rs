@@ -70,12 +70,23 @@ fn check_value(value: &Spanned<DeValue<'_>>, schema: &Value, path: &str, sink: &
 }
 
 fn parse_value(value: &Spanned<DeValue<'_>>, schema: &Value, sink: &mut Sink) {
-    if let Some(parser) = parser(schema)
-        && !sink.has_rejected_part(value)
-        && let Some(error) = parser(value)
+    let Some(parser) = parser(schema).filter(|_| !sink.has_rejected_part(value)) else {
+        return;
+    };
+    let Some(mut invalid) = parser(value) else {
+        return;
+    };
+
+    // An error that the text has without its references too quotes nothing from them.
+    if let Some(string) = sink.interpolated.get(&value.span())
+        && let literal = string.without_references()
+        && !literal.is_empty()
+        && let Some(own) = parser(&Spanned::new(value.span(), DeValue::String(literal.into())))
+        && own.error == invalid.error
     {
-        sink.reject_value(value.span(), error);
+        invalid.redacted = None;
     }
+    sink.reject_value(value.span(), invalid);
 }
 
 fn reject_wrong_type(value: &Spanned<DeValue<'_>>, schema: &Value, path: &str, sink: &mut Sink) {

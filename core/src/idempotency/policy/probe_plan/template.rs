@@ -164,12 +164,13 @@ impl ProbePath {
 
         // A harmless value in each placeholder leaves only the literal text to be validated.
         let sample = template.text(&|_| Some("x".to_owned()))?;
-        let invalid_character = sample
-            .chars()
-            .find(|&character| !is_allowed_in_target(character));
-        if let Some(character) = invalid_character {
+        let mut characters = sample.char_indices();
+        if let Some((offset, invalid)) = characters.find(|&(_, one)| !is_allowed_in_target(one)) {
+            let is_in_query = sample[..offset].contains('?');
+            let place = if is_in_query { "query" } else { "path" };
+            let escaped = escape(&invalid.to_string());
             return Err(format!(
-                "`{character}` is not allowed in a path; percent-encode it"
+                "`{invalid}` is not allowed in the {place}; percent-encode it as `{escaped}`"
             ));
         }
         if has_dot_segment(&sample) {

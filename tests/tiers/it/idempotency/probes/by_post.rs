@@ -366,3 +366,17 @@ fn unsafe_or_incomplete_probe_is_refused() {
         );
     }
 }
+
+#[test]
+fn bracket_in_the_query_is_named_although_the_line_is_masked() {
+    for query in ["filter[key]={key}", "app=${file:app}&filter[key]={key}"] {
+        let config = Proxy::builder(&api()).defaults(&format!("probe.path = '/find?{query}'"));
+        config.write();
+        std::fs::write(config.dir().join("app"), "canary").unwrap();
+
+        let errors = run_cli_in(config.dir(), &["check"]).stderr;
+        let cause = "`[` is not allowed in the query; percent-encode it as `%5B`";
+        assert!(errors.contains(cause), "{errors}");
+        assert!(!errors.contains("canary"), "{errors}");
+    }
+}
