@@ -403,6 +403,54 @@ fn conditions_cannot_extend_an_inherited_preset() {
 }
 
 #[test]
+fn route_keeps_its_own_table_without_the_values_of_references() {
+    let text = r#"
+upstream.url = "http://127.0.0.1:9000"
+defaults.lease = "${LEASE:-40s}"
+[[route]]
+path = "/hook/${TOKEN:-hunter2}"
+name = "hook"
+key = { required = true, max_length = 40 }
+"#;
+    let routes = load_text(text).unwrap().settings.routes;
+
+    assert_eq!(&*routes.defaults.written, r#"{"lease":"${LEASE}"}"#);
+    assert_eq!(
+        &*routes.routes[0].written,
+        r#"{"key":{"max_length":40,"required":true},"name":"hook","path":"/hook/${TOKEN}"}"#
+    );
+}
+
+#[test]
+fn stored_names_of_text_settings_are_frozen() {
+    let text = r#"
+upstream.url = "http://127.0.0.1:9000"
+store.namespace = "${N:-n}"
+defaults.key.header = "${H:-h}"
+[[route]]
+name = "a"
+path = "/${P:-p}"
+host = "${H:-h}"
+when = ["query:${Q:-q}"]
+scope = ["${S:-forward-auth}"]
+forward_auth = { request = "${R:-GET /}", identity = "${I:-json:/i}", headers = ["${A:-a}"] }
+caller_headers.from_body.X-Token = "${T:-json:/t}"
+fingerprint = { body = "json", ignore = ["${G:-/g}"], headers = ["${F:-f}"] }
+replay.authorize = "${R:-GET /}"
+probe = { path = "/${P:-p}", body.a = "${B:-b}" }
+"#;
+    let stored = serde_json::json!(load_text(text).unwrap().settings.id_settings());
+
+    let names = "caller_headers.from_body fingerprint.headers fingerprint.ignore \
+                 forward_auth.headers forward_auth.identity forward_auth.request host key.sources \
+                 namespace path probe.body replay.authorize scope when";
+    assert_eq!(
+        stored["expanded"],
+        serde_json::Value::from_iter(names.split(' '))
+    );
+}
+
+#[test]
 fn interpolated_strings_convert_to_numbers_and_booleans() {
     let env = |name: &str| match name {
         "PORT" => Some("9001".to_owned()),

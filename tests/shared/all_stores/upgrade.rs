@@ -360,7 +360,7 @@ fn unmarked_texts(backend: &Backend) {
     let with_literals = base.clone().route(&route("public", "PUT"));
     for (config, expected) in [
         (&with_literals, "/pay/public"),
-        (&with_literals, "`methods` changes from"),
+        (&with_literals, "`methods` changes to"),
         (&base, "`overlapping routes` changes to []"),
     ] {
         let (code, log) = config.start_expecting_exit();

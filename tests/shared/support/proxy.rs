@@ -691,6 +691,21 @@ impl Proxy {
         rustix::process::prlimit(pid, rustix::process::Resource::Nofile, limit).unwrap();
     }
 
+    /// Lets the running process map only `more_bytes` beyond what its allocator has reserved. A
+    /// further allocation aborts it.
+    pub fn limit_memory(&self, more_bytes: u64) {
+        let reserved = self.status_field("VmData");
+        let reserved_kib: u64 = reserved.trim_end_matches("kB").trim().parse().unwrap();
+        let bytes = reserved_kib * 1024 + more_bytes;
+
+        let pid = Pid::from_raw(i32::try_from(self.child.id()).unwrap());
+        let limit = rustix::process::Rlimit {
+            current: Some(bytes),
+            maximum: Some(bytes),
+        };
+        rustix::process::prlimit(pid, rustix::process::Resource::Data, limit).unwrap();
+    }
+
     /// Returns the number of open file descriptors.
     pub fn descriptors(&self) -> usize {
         std::fs::read_dir(format!("/proc/{}/fd", self.child.id()))

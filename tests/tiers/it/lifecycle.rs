@@ -7,3 +7,4 @@ mod reload;
 mod shutdown;
 mod store_lock;
 mod systemd_notify;
+mod text_settings;

@@ -1,6 +1,6 @@
 //! Nothing prints what `${…}` has put in an ID setting.
 
-use std::{fs, time::Duration};
+use std::{fs, process::Command, time::Duration};
 
 use serde_json::json;
 
@@ -9,7 +9,9 @@ use crate::support::{
     client::Req,
     keys::{apply_verdicts, expect_summary, keys, records},
     probe::{by_method, lose_response},
-    proxy::{ADMIN_TOKEN, Proxy, ProxyBuilder, run_cli_in, stop},
+    proxy::{
+        ADMIN_TOKEN, Proxy, ProxyBuilder, binary, run_cli_in, run_command, stop, without_settings,
+    },
     scripts::execute_and_disconnect,
     upstream::{Exchange, Script, Upstream},
 };
@@ -278,6 +280,102 @@ fn probe_gets_the_parameter_of_a_concealed_path() {
 
     assert_eq!(upstream.last_request().target, "/find/canary/42/k");
     assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
+fn location_of_a_replay_lacks_the_key_of_the_api() {
+    let found = |exchange: &mut Exchange| exchange.respond(200, &[], br#"{"id":1,"key":"k"}"#);
+
+    for (query, location) in [("api_key=${V}", "/canary/1"), ("v=2", "/canary/1?v=2")] {
+        let upstream = Upstream::start(by_method(lose_response, found));
+        let proxy = Proxy::builder(&upstream)
+            .defaults("unknown = 'probe'")
+            .defaults(&format!(
+                "probe = {{ path = '/find', match.'/key' = '{{key}}', status = 201, \
+                 fetch = '/${{V}}/{{result:/id}}?{query}', verify = false }}"
+            ))
+            .env("V", "canary")
+            .start();
+
+        assert_eq!(proxy.send(&Req::pay("k")).status, 502);
+        let replay = proxy.send(&Req::pay("k"));
+
+        assert_eq!(replay.header("Location"), Some(location));
+        assert_eq!(upstream.executions_total(), 1);
+    }
+}
+
+#[test]
+fn explain_leaves_other_text_alone() {
+    let explain = |namespace: &str, version: &str| {
+        let config = ProxyBuilder::new("http://127.0.0.1:9")
+            .set("store", &format!("namespace = '{namespace}'"))
+            .route(&format!(
+                "name = 'pay'\npath = '/payments'\nunknown = 'probe'\n\
+                 probe = {{ path = '/rpc', match.'/key' = '{{key}}', body.version = '{version}' }}"
+            ));
+        config.write();
+
+        let headers = ["-HIdempotency-Key: k", "-HAuthorization: Bearer a"];
+        run(
+            &config,
+            &[&["explain", "POST", "/payments"][..], &headers].concat(),
+        )
+    };
+
+    let literal = explain("payments", "2");
+    assert!(literal.contains("record ID"), "{literal}");
+    assert_eq!(
+        explain("${APP:-payments}", "${VERSION:-2}"),
+        literal.replace(r#"{"version":"2"}"#, r#"{"version":"${VERSION}"}"#)
+    );
+}
+
+#[test]
+fn many_routes_with_secrets_need_little_memory() {
+    const LIMIT: u64 = 512 << 20;
+
+    let upstream = Upstream::payments();
+    let mut config = Proxy::builder(&upstream);
+    let proxy = config.start();
+    proxy.limit_memory(LIMIT);
+
+    for number in 0..500 {
+        let secret = format!("${{HOOK{number}:-canary-{number}-of-the-hook}}");
+        config = config.route(&format!(
+            "name = 'hook-{number}'\npath = '/hook/{secret}'\nhost = 'hooks.test'"
+        ));
+    }
+    proxy.reload(&config).unwrap();
+    assert!(proxy.peak_memory() < LIMIT);
+
+    let path = "/hook/canary-7-of-the-hook";
+    let request = Req::post(path).host("hooks.test").auth("a").key("k");
+    proxy.send(&request).assert_executed(201);
+    proxy.send(&request).assert_replayed(201);
+    assert_eq!(upstream.executions_total(), 1);
+
+    for (args, expected) in [
+        (&["check"][..], "valid"),
+        (&["doctor"], "file descriptors"),
+        (&["explain", "POST", path], "POST /hook/${HOOK7}"),
+        (
+            &["keys", "show", "--key", "k"],
+            "cannot identify the caller",
+        ),
+    ] {
+        let output = run_command(
+            without_settings(&mut Command::new("sh"))
+                .args([
+                    "-c",
+                    &format!(r#"ulimit -d {} && exec "$0" "$@""#, LIMIT >> 10),
+                ])
+                .arg(binary())
+                .args(args)
+                .current_dir(config.dir()),
+        );
+        expect_concealed(&(output.stdout + &output.stderr), expected);
+    }
 }
 
 #[test]
