@@ -283,11 +283,12 @@ async fn await_response(
     let watches_client =
         on_disconnect == OnDisconnect::Cancel && context.inbound.parts.version != Version::HTTP_2;
 
+    let response_timeout = context.route().policy.response_timeout;
     let result = tokio::select! {
         // A response that has arrived is sent even if the client has half-closed.
         biased;
         sent = sender.send(request) => sent.map_err(NoResponse::Failed),
-        () = progress.idle_for(context.route().policy.response_timeout) => Err(NoResponse::TimedOut),
+        () = progress.idle_for(response_timeout) => Err(NoResponse::TimedOut),
         () = context.client.disconnected(), if watches_client => {
             Err(NoResponse::ClientDisconnected)
         }

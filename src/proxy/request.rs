@@ -204,7 +204,7 @@ impl InboundHead {
         self.rewrite(proxy, config, self.parts.clone(), self, kind)
     }
 
-    /// Rewrites the `head` of a lookup or a probe, to which the client's `Connection` does not apply.
+    /// Rewrites the `head` of a lookup or a probe, which the client's `Connection` cannot affect.
     pub(super) fn rewrite_own_request(
         &self,
         proxy: &Proxy,

@@ -21,7 +21,7 @@ use crate::{
 };
 
 const HINT: &str = "in `[server]`, list the proxies that set this header: `trusted_proxies = \
-    [\"10.0.0.7/32\"]`; that can change record IDs, so retries of earlier requests may execute again";
+    [\"10.0.0.7/32\"]`; that can change record IDs, so a retry may execute again";
 
 /// Checks `policy`, which was built from `rules`. Their fingerprint has the headers of `when`.
 pub(super) fn check(rules: &Rules, policy: &Policy, file: &ConfigFile, sink: &mut Sink) {

@@ -25,8 +25,8 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method};
 use libfuzzer_sys::{fuzz_mutator, fuzz_target, fuzzer_mutate};
 use oncegate_core::{
     idempotency::{
-        Admission, Caller, ClaimRequest, Fingerprint, HashKey, IdentifiedRequest, PeerKind, Policy, ReceivedRequest, RequestHead, RouteName,
-        WallMillis,
+        Admission, Caller, ClaimRequest, Fingerprint, HashKey, IdentifiedRequest, PeerKind, Policy, ReceivedRequest,
+        RequestHead, RouteName, WallMillis,
         identity::caller::{BodyCredentials, VerifiedIdentity},
         message::JsonPointer,
         policy::{Anonymous, BodyFormat, Mode, ScopeSource, condition::Condition},

@@ -118,8 +118,8 @@ impl ReceivedRequest {
         self.is_from_unlisted_proxy.then_some(sent)
     }
 
-    /// Returns the names of a local peer's `Forwarded` and `X-Forwarded-Host`, each with the headers
-    /// that have it. They are hidden, but reach the upstream, which may choose a tenant by them.
+    /// Returns the names of a local peer's `Forwarded` and `X-Forwarded-Host`, each with its map.
+    /// They are hidden, but reach the upstream, which may choose a tenant by them.
     pub(super) fn local_hosts(&self) -> impl Iterator<Item = (&HeaderName, &HeaderMap)> {
         let sent = self.sent.iter().filter(|_| self.peer == PeerKind::Local);
         let names = sent.flat_map(|sent| sent.keys().map(move |name| (name, sent)));
