@@ -1,6 +1,7 @@
-//! Checks that modules import only from lower layers, and that the pure modules have no side
-//! effects.
+//! Checks that modules import only from lower layers and without cycles, and that the pure modules
+//! have no side effects.
 
+mod cycles;
 mod scan;
 
 use std::{collections::BTreeSet, process::Command};
@@ -84,13 +85,16 @@ fn forbidden_imports(file: &str, text: &str) -> BTreeSet<String> {
     };
     let mut forbidden = BTreeSet::new();
     let file_depth = file.trim_start_matches("core/").matches('/').count();
-    for Path { text: path, depth } in paths(text) {
+    for Path {
+        text: path, scope, ..
+    } in paths(text)
+    {
         let mut segments = path.split("::").peekable();
         let mut levels_up = 0;
         while segments.next_if_eq(&"super").is_some() {
             levels_up += 1;
         }
-        let from_root = levels_up >= file_depth + depth
+        let from_root = levels_up >= file_depth + scope.modules.len()
             || segments
                 .next_if(|name| ["crate", "oncegate", "oncegate_core"].contains(name))
                 .is_some();
