@@ -46,6 +46,13 @@ pub fn subcommands() -> Vec<String> {
 /// Lists the files under `dir` with the given extension, relative to the repository root. Panics if
 /// there are none.
 pub fn list_files(dir: &str, extension: &str) -> Vec<String> {
+    let files = find_files(dir, extension);
+    assert!(!files.is_empty(), "no .{extension} files in {dir}");
+    files
+}
+
+/// Like [`list_files`], but there may be none.
+pub fn find_files(dir: &str, extension: &str) -> Vec<String> {
     let mut pending = vec![repo_root().join(dir)];
     let mut files = Vec::new();
     while let Some(path) = pending.pop() {
@@ -61,7 +68,6 @@ pub fn list_files(dir: &str, extension: &str) -> Vec<String> {
             );
         }
     }
-    assert!(!files.is_empty(), "no .{extension} files in {dir}");
     files.sort();
     files
 }

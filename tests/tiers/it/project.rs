@@ -6,6 +6,7 @@ mod deployment_files;
 mod disconnect;
 mod docs;
 mod example_configs;
+mod example_rules;
 mod layering;
 #[cfg(not(feature = "failpoints"))]
 mod no_failpoints;
