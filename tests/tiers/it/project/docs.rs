@@ -114,6 +114,20 @@ fn guides_have_one_shape_and_are_listed() {
 }
 
 #[test]
+fn only_one_guide_starts_the_example_api() {
+    let starts_it = |guide: &String| {
+        let page = Page::read(guide);
+        let mut blocks = page.blocks();
+        blocks.any(|block| block.text.contains("_api.py") || block.label == Some("server=api"))
+    };
+
+    let guides = list_files("docs/guides", "md");
+    let starting: Vec<_> = guides.into_iter().filter(starts_it).collect();
+
+    assert_eq!(starting, ["docs/guides/example-api.md"]);
+}
+
+#[test]
 fn documented_commands_and_flags_exist() {
     let commands = subcommands();
     let mut documented = BTreeSet::from(["help".to_owned()]);
