@@ -15,6 +15,7 @@
 # The stage or image that provides /out.
 ARG PROGRAM=build
 
+# CI builds and tests on this image too. Its version is the manifest's rust-version.
 FROM rust:1.100-bookworm AS build
 WORKDIR /build
 # Limits parallel compilation on a shared machine: --build-arg CARGO_BUILD_JOBS=1

@@ -28,6 +28,7 @@ services:
     stop_grace_period: 30s
   # The default settings are durable. oncegate creates its schema on its first start.
   postgres:
+    # A later major version cannot open the records in an existing volume without pg_upgrade.
     image: postgres:18-bookworm
     environment:
       # The superuser's password, which oncegate does not get.

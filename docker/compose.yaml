@@ -2,7 +2,7 @@
 name: oncegate
 services:
   api:                        # It publishes no port, so requests must pass through oncegate.
-    image: python:3.13-slim-bookworm
+    image: python:3.15-slim-trixie
     command: python3 /srv/legacy_api.py
     init: true
     environment: [HOST=0.0.0.0]
@@ -19,6 +19,7 @@ services:
     init: true
     stop_grace_period: 30s    # Running payments can finish.
   redis:                      # Snapshots are off, because a failed one blocks new keys.
+    # 7.2 is the last series under the BSD licence. Later ones work too.
     image: redis:7.2-bookworm
     command: redis-server --appendonly yes --appendfsync always --save "" --maxmemory 256mb --protected-mode no
     volumes: ["redis:/data"]

@@ -21,6 +21,7 @@ spec:
         seccompProfile: { type: RuntimeDefault }
       containers:
         - name: redis
+          # 7.2 is the last series under the BSD licence. Later ones work too.
           image: redis:7.2-bookworm
           args:
             - redis-server

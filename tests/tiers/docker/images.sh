@@ -95,8 +95,8 @@ require_from_conda() {
     conda_install "$dir" "${@:3}"
 }
 
-# Debian's nginx is too old for the recipe for Compose.
-nginx_version=1.29.7
+# Debian's nginx is too old for the recipe for Compose. This version and Traefik's are the latest on conda-forge.
+nginx_version=1.31.1
 installed_nginx=$repository/target/nginx-$nginx_version
 
 require_nginx() { require_from_conda "$installed_nginx" sbin/nginx "nginx=$nginx_version" openssl=3 pcre2=10; }

@@ -1,4 +1,4 @@
-FROM python:3.13-slim-bookworm
+FROM python:3.15-slim-trixie
 COPY . /app
 WORKDIR /app
 # With this short timeout, a slow payment is cut off unless oncegate stops before the API.

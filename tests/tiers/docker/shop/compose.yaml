@@ -1,4 +1,4 @@
-# A team's project, before it follows the Docker guide.
+# A team's project, before it follows the Docker guide. Its images have the tags of the substitutes in images.sh.
 services:
   api:
     ports: ["127.0.0.1:8000:9000"]
