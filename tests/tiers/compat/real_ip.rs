@@ -129,12 +129,16 @@ fn clients_that_connect_themselves_keep_their_address() {
 
 #[test]
 fn relay_on_this_host_gives_what_it_gave_without_oncegate() {
-    for file in [HTTP, FASTCGI] {
-        let nginx = private_site(file, Choice::Keep(""), OFFICE);
-        let proxy = nginx.oncegate().start();
+    let trusts_a_cdn = "set_real_ip_from 203.0.113.0/24; real_ip_header X-Forwarded-For;";
 
-        for target in [proxy.address().tcp(), nginx.port.address] {
-            assert_eq!(statuses(relay(target).port.address), NOBODY, "{file}");
+    for file in [HTTP, FASTCGI] {
+        for before in ["", trusts_a_cdn] {
+            let nginx = private_site(file, Choice::Keep(before), OFFICE);
+            let proxy = nginx.oncegate().start();
+
+            for target in [proxy.address().tcp(), nginx.port.address] {
+                assert_eq!(statuses(relay(target).port.address), NOBODY, "{file}");
+            }
         }
     }
 }
