@@ -243,8 +243,8 @@ fn parse_with_layers(
     let has_store_url = file.store.url.span.is_some();
     Ok(LoadedConfig {
         settings,
+        revision: Revision::new(text, root.get_ref(), &warnings),
         warnings,
-        revision: Revision::new(text, root.get_ref()),
         has_store_url,
     })
 }

@@ -37,9 +37,10 @@ impl App {
         let accept_change = request
             .as_ref()
             .is_some_and(|request| request.accept_config_change);
-        let result = self.try_reload(source, log, id_check, accept_change).await;
+        let mut result = self.try_reload(source, log, id_check, accept_change).await;
 
-        if let Err(ReloadError::Invalid(Diagnostics(diagnostics))) = &result {
+        if let Err(ReloadError::Invalid(Diagnostics(diagnostics))) = &mut result {
+            self.revision.remove_known_overrides(diagnostics);
             log_diagnostics(diagnostics);
         }
         self.metrics.record_reload(result.is_ok());
@@ -67,7 +68,8 @@ impl App {
     ) -> Result<Reloaded, ReloadError> {
         let route_count = u32::try_from(self.settings.routes.routes.len()).unwrap_or(u32::MAX);
         let timeout = LOAD_TIMEOUT + LOAD_TIME_PER_ROUTE * route_count;
-        let loaded = load_config(source.clone(), timeout).await?;
+        let mut loaded = load_config(source.clone(), timeout).await?;
+        self.revision.remove_known_overrides(&mut loaded.warnings);
 
         // In a container or in Kubernetes, `store.url` must be set explicitly.
         source

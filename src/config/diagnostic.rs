@@ -38,6 +38,9 @@ pub struct Diagnostic {
     /// The byte range in the file, or `None` if the diagnostic applies to the whole file.
     #[serde(skip)]
     pub span: Option<Range<usize>>,
+    /// For a value that a flag or variable overrides, a hash of that value and its key.
+    #[serde(skip)]
+    pub(super) overridden: Option<u64>,
     #[serde(skip)]
     source: Arc<Source>,
 }
@@ -61,6 +64,7 @@ impl Diagnostic {
             message: message.into(),
             hint,
             span,
+            overridden: None,
             source: Arc::clone(source),
         }
     }

@@ -23,6 +23,7 @@ use toml::{
 use super::{
     diagnostic::redact::redact,
     interpolate::refers_to,
+    revision,
     sink::Sink,
     value::{NO_SPAN, Span},
 };
@@ -448,7 +449,9 @@ fn warn_overridden(written: &Spanned<DeValue<'_>>, key: &str, name: &str, sink: 
 
     let message = format!("`{key}` is overridden by {name}");
     let hint = format!("remove it from the file, or do not set {name}");
-    sink.warning(Some(written.span()), message).hint(hint);
+    let warning = sink.warning(Some(written.span()), message);
+    warning.hint(hint);
+    warning.overridden = Some(revision::hash_setting(key, written.get_ref()));
 }
 
 /// Each key whose default differs in the container image, and its default there.

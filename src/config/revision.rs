@@ -5,7 +5,13 @@ use std::{
     hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash},
 };
 
+use serde_json::Value;
 use toml::de::DeValue;
+
+use super::{
+    diagnostic::Diagnostic,
+    schema::{SCHEMA, route_schema, with_type},
+};
 
 /// A setting's place in the file.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -22,13 +28,16 @@ pub(crate) struct Key {
 pub struct Revision {
     file: u64,
     values: BTreeMap<Key, u64>,
+    /// The file's values that a flag or variable overrides, which `values` lacks.
+    overridden: Vec<u64>,
 }
 
 impl Revision {
-    pub(super) fn new(text: &str, root: &DeValue<'_>) -> Self {
+    pub(super) fn new(text: &str, root: &DeValue<'_>, warnings: &[Diagnostic]) -> Self {
         let mut revision = Self {
             file: hash(text),
             values: BTreeMap::new(),
+            overridden: warnings.iter().filter_map(|one| one.overridden).collect(),
         };
 
         for (section_name, section) in root.as_table().into_iter().flatten() {
@@ -40,7 +49,10 @@ impl Revision {
                         revision.add_route(route.get_ref());
                     }
                 }
-                None => revision.add(None, section_name.get_ref(), section.get_ref()),
+                None => {
+                    let name: &str = section_name.get_ref();
+                    revision.add(None, name, section.get_ref(), &SCHEMA["properties"][name]);
+                }
             }
         }
 
@@ -49,13 +61,15 @@ impl Revision {
 
     fn add_route(&mut self, route: &DeValue<'_>) {
         let name = route.get("name").and_then(|name| name.get_ref().as_str());
-        self.add(name, "", route);
+        self.add(name, "", route, route_schema());
     }
 
-    /// Adds the hash of `value`, or of each value within it if it is a table. `path` is its dotted
-    /// key, which is empty for the table of a `route`.
-    fn add(&mut self, route: Option<&str>, path: &str, value: &DeValue<'_>) {
-        let Some(table) = value.as_table() else {
+    /// Adds the hash of `value`, or of each value within it if it is a table of settings. `path` is
+    /// its dotted key, which is empty for the table of a `route`.
+    fn add(&mut self, route: Option<&str>, path: &str, value: &DeValue<'_>, schema: &Value) {
+        // A table whose keys the user chooses, such as a template, is one setting.
+        let settings = with_type(schema, "object").and_then(|table| table.get("properties"));
+        let (Some(table), Some(settings)) = (value.as_table(), settings) else {
             let key = Key {
                 route: route.map(str::to_owned),
                 path: path.to_owned(),
@@ -65,14 +79,22 @@ impl Revision {
         };
 
         for (name, member) in table {
-            let joined = format!("{path}.{}", name.get_ref());
+            let name: &str = name.get_ref();
+            let joined = format!("{path}.{name}");
             let member_path = joined.trim_start_matches('.');
-            self.add(route, member_path, member.get_ref());
+            self.add(route, member_path, member.get_ref(), &settings[name]);
         }
     }
 
     pub(crate) fn has_same_file(&self, other: &Self) -> bool {
         self.file == other.file
+    }
+
+    /// Removes the warnings about overridden values that this revision has had too. Flags and
+    /// variables last as long as the process, so only an edit of such a value is news.
+    pub(crate) fn remove_known_overrides(&self, diagnostics: &mut Vec<Diagnostic>) {
+        let is_known = |hash| self.overridden.contains(&hash);
+        diagnostics.retain(|diagnostic| !diagnostic.overridden.is_some_and(is_known));
     }
 
     /// Returns the keys that only one of the two revisions sets, or whose values differ.
@@ -82,6 +104,10 @@ impl Revision {
             .cloned()
             .collect()
     }
+}
+
+pub(super) fn hash_setting(key: &str, value: &DeValue<'_>) -> u64 {
+    hash((key, hash_value(value)))
 }
 
 /// Hashes a value without its position in the file.

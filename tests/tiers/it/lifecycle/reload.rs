@@ -327,6 +327,63 @@ fn reload_command_prints_what_changed() {
 }
 
 #[test]
+fn changed_template_is_one_line() {
+    let upstream = Upstream::payments();
+    let with = |text: &str| {
+        Proxy::builder(&upstream)
+            .defaults(&format!("error_json = {{ a = '{text}', b = '{text}' }}"))
+            .route(&format!(
+                "name = 'pay'\npath = '/pay'\nunknown = 'probe'\nprobe.path = '/p/{{key}}'\n\
+                 probe.match = {{ '/key' = '{{key}}', '/a' = '{text}', '/b' = '{text}' }}\n\
+                 probe.response = {{ a = '{text}', b = {{ {text} = 1 }} }}"
+            ))
+    };
+    let proxy = with("old").start();
+
+    let output = proxy.reload_command(&with("new").toml(), &[]);
+    let expected = [
+        "  defaults.error_json changed",
+        "  route pay: probe.match changed",
+        "  route pay: probe.response changed",
+    ];
+    let changes = Vec::from_iter(output.stdout.lines().skip(1));
+    assert_eq!(changes, expected, "{output:?}");
+}
+
+#[test]
+fn overridden_setting_is_reported_again_only_after_an_edit() {
+    const WARNING: &str = "`server.listen` is overridden by --listen";
+
+    let upstream = Upstream::payments();
+    let base = Proxy::builder(&upstream).flag("--listen=127.0.0.1:0");
+    let proxy = base.start();
+    let reload = |config: &ProxyBuilder| proxy.reload_command(&config.toml(), &[]).stderr;
+
+    // The value moves to another line. Other warnings are repeated.
+    let risky = base.defaults("store_down = 'bypass'");
+    for _ in 0..2 {
+        let stderr = proxy
+            .reload_command(&format!("\n{}", risky.toml()), &[])
+            .stderr;
+        assert!(
+            stderr.contains("bypass") && !stderr.contains(WARNING),
+            "{stderr}"
+        );
+    }
+    let stderr = reload(&risky.clone().defaults("retension = '1h'"));
+    assert!(
+        stderr.contains("retension") && !stderr.contains(WARNING),
+        "{stderr}"
+    );
+    proxy.wait_log_text("not reloaded");
+    assert_eq!(proxy.log_count(WARNING), 1);
+
+    let edited = risky.set("server", "listen = '127.0.0.1:1'");
+    assert!(reload(&edited).contains(WARNING));
+    assert!(!reload(&edited).contains(WARNING));
+}
+
+#[test]
 fn reload_command_prints_the_errors_of_the_instance() {
     let proxy = Proxy::builder(&Upstream::payments())
         .set("server", "shutdown_delay = '10m'")
