@@ -217,7 +217,7 @@ fn post_action(
     Ok(output::print(&format!("{id}  {before} -> {after}\n")))
 }
 
-/// Formats a record as one line per JSON member.
+/// Formats a record as one line per JSON member, without those that are null or false.
 fn describe(record: &Value) -> String {
     let Some(members) = record.as_object() else {
         return String::new();
@@ -228,10 +228,10 @@ fn describe(record: &Value) -> String {
         let label = name.replace('_', " ");
         let description = match value {
             Value::String(text) => text.clone(),
-            Value::Null => "-".to_owned(),
+            Value::Null | Value::Bool(false) => continue,
             Value::Object(references) if name == "references" => describe_references(references),
             Value::Object(object) => describe_object(object),
-            Value::Bool(_) | Value::Number(_) | Value::Array(_) => value.to_string(),
+            Value::Bool(true) | Value::Number(_) | Value::Array(_) => value.to_string(),
         };
         text += &format!("{label:<22}{description}\n");
     }

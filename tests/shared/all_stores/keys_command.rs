@@ -60,12 +60,17 @@ fn list_show_resolve(backend: &Backend) {
     ] {
         assert!(shown.contains(part), "{part:?} in {shown}");
     }
+    assert!(
+        !shown.contains("false") && !shown.contains(" -\n"),
+        "{shown}"
+    );
     let shown: Value = serde_json::from_str(&expect_success(keys(
         &proxy,
         &["show", &record_ids[0], "--format", "json"],
     )))
     .unwrap();
     assert_eq!(shown["id"], json!(record_ids[0]));
+    assert_eq!(shown["resolved_by_probe"], false);
 
     let body_file = proxy.config.dir().join("response.json");
     std::fs::write(&body_file, "{\"id\":\"é\"}").unwrap();
