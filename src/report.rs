@@ -68,13 +68,19 @@ impl Report {
     }
 }
 
-/// Returns the metrics that show [`Traffic::is_failing`] for each route.
+/// Returns the metrics that show each route's mode, and [`Traffic::is_failing`].
 pub(crate) fn samples(proxy: &Proxy) -> Vec<Sample> {
     let config = proxy.config.load();
     let traffic = Traffic::read(&config, timestamp::now());
 
     let mut samples = Vec::new();
     for (route, traffic) in config.routes.all().zip(traffic) {
+        let help = "The route's current mode; always 1";
+        let mode = Sample::gauge("oncegate_route_mode", help, 1.0)
+            .with_label("route", traffic.route)
+            .with_label("mode", traffic.mode.as_str());
+        samples.push(mode);
+
         let help = "1 if the route's recent failures fail `oncegate report --check`, otherwise 0";
         let is_failing = f64::from(traffic.is_failing());
         let gauge = Sample::gauge("oncegate_requests_failing", help, is_failing);

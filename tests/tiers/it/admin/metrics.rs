@@ -284,6 +284,37 @@ fn reload_preserves_route_counters_and_reports_its_result() {
 }
 
 #[test]
+fn each_current_route_has_one_mode() {
+    let upstream = Upstream::payments();
+    let base = Proxy::builder(&upstream);
+    let proxy = base
+        .clone()
+        .defaults("mode = 'shadow'")
+        .route(PAY)
+        .route("name = 'old'\npath = '/old'\nmode = 'off'")
+        .start();
+    let expect_modes = |modes: &[(&str, &str)]| {
+        let text = proxy.admin_get("/metrics").text();
+        let series = text
+            .lines()
+            .filter_map(|line| line.strip_prefix("oncegate_route_mode"));
+        let expected = modes
+            .iter()
+            .map(|(route, mode)| format!("{{route=\"{route}\",mode=\"{mode}\"}} 1.0"));
+        assert_eq!(Vec::from_iter(series), Vec::from_iter(expected));
+    };
+    expect_modes(&[("pay", "shadow"), ("old", "off"), ("_defaults", "shadow")]);
+
+    let enforcing = base.route(PAY);
+    proxy.reload(&enforcing).unwrap();
+    expect_modes(&[("pay", "enforce"), ("_defaults", "enforce")]);
+
+    let catch_all = "name = 'rest'\npath = '/{*rest}'\nmode = 'off'";
+    proxy.reload(&enforcing.route(catch_all)).unwrap();
+    expect_modes(&[("pay", "enforce"), ("rest", "off"), ("_defaults", "off")]);
+}
+
+#[test]
 fn shadow_requests_are_counted_by_verdict() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream)

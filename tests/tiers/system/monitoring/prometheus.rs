@@ -343,3 +343,29 @@ fn filling_redis_warns_and_an_empty_restart_pages() {
     }
     assert_eq!(upstream.executions("k1"), 1);
 }
+
+#[test]
+fn reload_of_one_instance_raises_the_alert_until_the_other_follows() {
+    let (redis, upstream) = (RedisServer::start(), Upstream::payments());
+    let base = || {
+        Proxy::builder(&upstream)
+            .store(&redis.url())
+            .defaults("mode = 'shadow'")
+    };
+    // The store gets its ID only with the first reload, so the second instance must learn it later.
+    let (first, second) = (base().route(PAY).start(), base().start());
+    let other_api = base().set("store", "namespace = 'other'");
+    let other_api = other_api.defaults("mode = 'enforce'").start();
+    let prometheus = Prometheus::start(&[&first, &second, &other_api]);
+
+    let enforcing = base().route(&format!("{PAY}\nmode = 'enforce'"));
+    let alert = "ALERTS{alertname=\"OncegateModesDiffer\",route=\"pay\"}";
+    first.reload(&enforcing).unwrap();
+    prometheus.wait_for(alert);
+
+    second.reload(&enforcing).unwrap();
+    prometheus.wait_for(
+        "absent(ALERTS{alertname=\"OncegateModesDiffer\"}) \
+         and on () count(oncegate_store_info) == 3",
+    );
+}
