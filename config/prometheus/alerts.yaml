@@ -128,8 +128,8 @@ groups:
         labels:
           severity: page
         annotations:
-          summary: "The probe of route {{ $labels.route }} misses executed operations"
-          description: "A check did not find an operation that had just executed, so the probe could cause duplicates. For an hour, this instance executes no unknown outcome of the route again. Use a query that reads committed rows (docs/guides/probes.md)."
+          summary: "The probe of route {{ $labels.route }} did not find an operation that the API had confirmed"
+          description: "Either the API did not keep it, or the probe is wrong and could cause duplicates. For an hour, this instance executes no unknown outcome of the route again. Run `oncegate report` on it, which names the record."
           runbook: docs/troubleshooting.md#a-probe-fails-its-checks
 
       # This fires at one replay, or at ten stored errors, because most clients do not retry a 500. increase() misses

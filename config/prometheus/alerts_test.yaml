@@ -391,8 +391,8 @@ tests:
               verdict: not_executed
               severity: page
             exp_annotations:
-              summary: "The probe of route pay misses executed operations"
-              description: "A check did not find an operation that had just executed, so the probe could cause duplicates. For an hour, this instance executes no unknown outcome of the route again. Use a query that reads committed rows (docs/guides/probes.md)."
+              summary: "The probe of route pay did not find an operation that the API had confirmed"
+              description: "Either the API did not keep it, or the probe is wrong and could cause duplicates. For an hour, this instance executes no unknown outcome of the route again. Run `oncegate report` on it, which names the record."
               runbook: docs/troubleshooting.md#a-probe-fails-its-checks
           - exp_labels:
               job: oncegate
@@ -401,8 +401,8 @@ tests:
               verdict: not_executed
               severity: page
             exp_annotations:
-              summary: "The probe of route pay misses executed operations"
-              description: "A check did not find an operation that had just executed, so the probe could cause duplicates. For an hour, this instance executes no unknown outcome of the route again. Use a query that reads committed rows (docs/guides/probes.md)."
+              summary: "The probe of route pay did not find an operation that the API had confirmed"
+              description: "Either the API did not keep it, or the probe is wrong and could cause duplicates. For an hour, this instance executes no unknown outcome of the route again. Run `oncegate report` on it, which names the record."
               runbook: docs/troubleshooting.md#a-probe-fails-its-checks
       - eval_time: 70m
         alertname: OncegateProbeMissed

@@ -4,7 +4,7 @@ use std::{cmp::Reverse, collections::BTreeSet, sync::Arc, time::Duration};
 
 use oncegate_core::{
     idempotency::{
-        WallMillis,
+        RecordId, WallMillis,
         policy::{Mode, response_conditions::ReleaseCause, risk::Risk},
     },
     routes::{AllOff, Route},
@@ -89,7 +89,7 @@ pub(super) enum Kind<'a> {
     UnprotectedMethod(Vec<String>),
     ReferenceMissing(&'a str, FieldCount),
     StampMissing(&'a str, FieldCount),
-    ProbeMissed,
+    ProbeMissed(RecordId),
     ProbeControl,
     ProbeInconclusive(u32),
     ReleasedButExecuted(ReleaseCause),
@@ -129,7 +129,7 @@ impl Kind<'_> {
             Self::ProbeInconclusive(count) => (*count >= MIN_INCONCLUSIVE).then_some(Error),
             Self::LongUnresolved(_)
             | Self::ReloadFailed
-            | Self::ProbeMissed
+            | Self::ProbeMissed(_)
             | Self::ProbeControl
             | Self::ReleasedButExecuted(_) => Some(Error),
             // A slow address still gets requests, and nothing else shows that an idle API hangs.
@@ -251,7 +251,7 @@ impl Instance<'_> {
 
         if mode == Mode::Enforce && route.policy.probe().is_some() {
             let (probe, now) = (self.proxy.verifications.history(route), BootTime::now());
-            kinds.extend(probe.has_missed(now).then_some(Kind::ProbeMissed));
+            kinds.extend(probe.recent_miss(now).map(Kind::ProbeMissed));
             kinds.extend(probe.has_failed_control(now).then_some(Kind::ProbeControl));
             kinds.push(Kind::ProbeInconclusive(probe.inconclusive_in_a_row));
 

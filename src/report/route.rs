@@ -116,18 +116,30 @@ impl Instance<'_> {
 }
 
 /// Recovery is *automatic* if the probe's "not executed" lets the retry execute. Otherwise the
-/// probe *only confirms* the operations that did execute.
+/// probe *only confirms* the operations that did execute. Either way it needs a client's request,
+/// because oncegate stores no credentials.
 fn with_probe(plan: &ProbePlan, history: &History) -> LostResponse {
     let confirms_only = |cause| {
-        let message = format!("the probe only confirms executions, because {cause}");
+        let message =
+            format!("a retry runs the probe, which only confirms executions, because {cause}");
         Recovery::ConfirmsOnly.says(message)
+    };
+    let decides = |caveat| LostResponse {
+        remedy: Some(
+            "resolve the outcomes that no client retries; `oncegate keys list --state unknown` \
+             lists them"
+                .into(),
+        ),
+        ..Recovery::Automatic.says(format!(
+            "the probe decides, but runs only for a retry{caveat}"
+        ))
     };
 
     let now = BootTime::now();
     if history.has_failed_control(now) || history.inconclusive_in_a_row >= MIN_INCONCLUSIVE {
         return Recovery::Operator.says("an operator decides, because the probe fails its checks");
     }
-    if history.has_missed(now) {
+    if history.recent_miss(now).is_some() {
         return confirms_only("a check has missed");
     }
     if plan.verify && !history.has_found {
@@ -150,14 +162,15 @@ fn with_probe(plan: &ProbePlan, history: &History) -> LostResponse {
             ),
             ..confirms_only("its control cannot show absence")
         },
-        (Some(_), Absence::Shown) => Recovery::Automatic.says("recovery is automatic"),
+        (Some(_), Absence::Shown) => decides(""),
         // A control would have followed the successful verification, so this probe has none.
-        (Some(_), Absence::Untested) if plan.verify => Recovery::Automatic.says(
-            "recovery is automatic if the probe can show absence, which it has no control to test",
+        (Some(_), Absence::Untested) if plan.verify => decides(
+            "; test that it says \"not executed\" for a request that you never sent, because \
+             oncegate cannot test that for a probe by time (docs/reference/probes.md#the-control)",
         ),
-        (Some(_), Absence::Untested) => Recovery::Automatic.says(
-            "recovery is automatic, but the probe is never checked, because probe.verify = false",
-        ),
+        (Some(_), Absence::Untested) => {
+            decides("; it is never checked, because probe.verify = false")
+        }
     }
 }
 

@@ -57,6 +57,10 @@ impl Finding<'_> {
             self.fault_details(*fault, evidence, now)
         } else if let Kind::ApiRefusing(routes) = &self.kind {
             self.refusal_details(routes, now)
+        } else if let Kind::ProbeMissed(id) = &self.kind {
+            vec![format!(
+                "`oncegate keys show {id}` shows its record until that expires"
+            )]
         } else {
             Vec::new()
         }
@@ -194,8 +198,8 @@ impl Kind<'_> {
             ),
             Self::ReferenceMissing(field, count) => missing("reference", field, count),
             Self::StampMissing(field, count) => missing("stamp", field, count),
-            Self::ProbeMissed => "in the last hour, a check of the probe missed an operation that \
-                 had just executed"
+            Self::ProbeMissed(_) => "in the last hour, the probe did not find an operation that \
+                 the API had just confirmed"
                 .to_owned(),
             Self::ProbeControl => "in the last hour, the probe's control said \"executed\" for an \
                  operation that does not exist"
@@ -225,7 +229,8 @@ impl Kind<'_> {
                 "correct or restore the file, and run `oncegate reload`, which shows any error"
             }
             Self::Unresolved(_) | Self::LongUnresolved(_) => {
-                "use the console or `oncegate keys` (docs/guides/unknown-outcomes.md)"
+                "use the console, or start with `oncegate keys list --state unknown` \
+                 (docs/guides/unknown-outcomes.md)"
             }
             Self::HealthCheck(result) => result.answer.remedy(),
             Self::StoreNotDurable(_) => "correct this before you go live",
@@ -267,10 +272,11 @@ impl Kind<'_> {
             Self::ReferenceMissing(..) | Self::StampMissing(..) => {
                 "correct the setting, and try it on a real request with `oncegate explain`"
             }
-            Self::ProbeMissed => {
-                "if the API reports failures inside a 2xx, also in `result` or `data`, list them \
-                 in outcome.unknown_if; otherwise correct probe.path and probe.match, and use a \
-                 query that reads committed rows"
+            Self::ProbeMissed(_) => {
+                "look for the operation in the API's database; if it is there, correct probe.path \
+                 and probe.match, and use a query that reads committed rows; if not, the API has \
+                 lost the write, or has reported a failure inside a 2xx, which belongs in \
+                 outcome.unknown_if"
             }
             Self::ProbeControl => {
                 "correct probe.path, or set probe.match so that the body decides instead of the \

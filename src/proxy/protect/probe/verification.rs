@@ -52,7 +52,7 @@ pub(crate) struct History {
     pub(crate) has_found: bool,
     /// Whether a verification has found its operation in the state of a success.
     pub(crate) has_confirmed: bool,
-    last_missed: Option<BootTime>,
+    last_miss: Option<Miss>,
     last_failed_control: Option<BootTime>,
     /// The number of verifications since the last find or miss.
     pub(crate) inconclusive_in_a_row: u32,
@@ -60,10 +60,18 @@ pub(crate) struct History {
     pub(crate) absence: Absence,
 }
 
+/// A verification that did not find its operation.
+#[derive(Clone, Copy, Debug)]
+struct Miss {
+    at: BootTime,
+    record_id: RecordId,
+}
+
 impl History {
-    pub(crate) fn has_missed(&self, now: BootTime) -> bool {
-        self.last_missed
-            .is_some_and(|time| now.since(time) < FAILURE_MEMORY)
+    /// Returns the record of the latest miss, if that was in the hour before `now`.
+    pub(crate) fn recent_miss(&self, now: BootTime) -> Option<RecordId> {
+        let miss = self.last_miss?;
+        (now.since(miss.at) < FAILURE_MEMORY).then_some(miss.record_id)
     }
 
     /// Returns whether the control of a verification or of a retry's probe has said "executed" in
@@ -88,7 +96,7 @@ impl History {
     }
 
     fn reason_to_distrust(&self, now: BootTime) -> Option<&'static str> {
-        if self.has_missed(now) {
+        if self.recent_miss(now).is_some() {
             Some("a check of this probe has missed an executed operation in the last hour")
         } else if !self.has_found {
             Some("no check of this probe has found an operation yet on this instance")
@@ -269,14 +277,18 @@ impl VerificationContext {
     fn record_miss(&self) -> ProbeVerdict {
         self.with_history(|history| {
             history.inconclusive_in_a_row = 0;
-            history.last_missed = Some(BootTime::now());
+            history.last_miss = Some(Miss {
+                at: BootTime::now(),
+                record_id: self.record_id,
+            });
         });
 
         tracing::warn!(
             record_id = %self.record_id, route = %self.route.name,
-            "probe missed an operation that was just executed, so it could cause duplicates; this \
-             instance executes no unknown outcome of the route again for an hour; see \
-             docs/guides/probes.md"
+            "probe missed an operation that the API had just confirmed; either the API did not \
+             keep it, or the probe is wrong and could cause duplicates; this instance executes no \
+             unknown outcome of the route again for an hour; see \
+             docs/troubleshooting.md#a-probe-fails-its-checks"
         );
         ProbeVerdict::NotExecuted
     }
@@ -380,7 +392,10 @@ mod tests {
         let mut history = History::default();
         assert!(history.reason_to_distrust(at(9000)).is_some());
 
-        history.last_missed = Some(at(1));
+        history.last_miss = Some(Miss {
+            at: at(1),
+            record_id: RecordId([0; 32]),
+        });
         assert!(history.reason_to_distrust(at(9000)).is_some());
 
         // With a find, it is trusted from one hour after the miss at second 1.

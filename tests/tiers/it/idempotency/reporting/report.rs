@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::{
-    idempotency::transfers::{BY_STAMP, Transfers, transfer},
+    idempotency::transfers::{BY_STAMP, BY_TIME, Transfers, transfer},
     support::{
         client::{Req, parallel},
         keys,
@@ -560,7 +560,52 @@ fn missed_check_is_an_error() {
     );
 
     let remedy = route["findings"][0]["remedy"].as_str().unwrap();
-    assert!(remedy.contains("unknown_if"), "{remedy}");
+    for cause in ["probe.match", "has lost the write", "unknown_if"] {
+        assert!(remedy.contains(cause), "{remedy}");
+    }
+
+    // The record has the stamp, with which an operator looks for the operation.
+    let shown = run_quoted_command(&proxy, &route["findings"][0]["details"][0]);
+    let stamp = api.state.lock().unwrap().rows[0]["reference"].clone();
+    assert!(shown.contains(stamp.as_str().unwrap()), "{shown}");
+}
+
+/// Runs the `oncegate keys` command that `text` quotes, and returns its output.
+fn run_quoted_command(proxy: &Proxy, text: &Value) -> String {
+    let quote = text.as_str().unwrap().split('`').nth(1).unwrap();
+    let args = quote.strip_prefix("oncegate keys ").unwrap().split(' ');
+    keys::expect_success(keys::keys(proxy, &Vec::from_iter(args)))
+}
+
+#[test]
+fn outcome_without_a_retry_is_left_to_the_operator() {
+    let test_by_hand = "test that it says \"not executed\" for a request that you never sent";
+
+    for (probe, needs_test) in [(BY_STAMP, false), (BY_TIME, true)] {
+        let api = Transfers::start();
+        let builder = Proxy::builder(&api.upstream).defaults(probe);
+        let proxy = builder.defaults(SETTLE).start();
+        after_a_check(&proxy, "first");
+        api.lose_responses();
+        let lost = proxy.send(&transfer("left")).json();
+
+        let findings =
+            wait_for_findings(&proxy, &["warning api response-lost", "warning unresolved"]);
+        let prediction = &route(&proxy, "_defaults")["lost_response"];
+        assert_eq!(prediction["kind"], "automatic");
+        for remedy in [&findings[1]["remedy"], &prediction["remedy"]] {
+            let listed = run_quoted_command(&proxy, remedy);
+            assert!(
+                listed.contains(lost["record_id"].as_str().unwrap()),
+                "{listed}"
+            );
+        }
+
+        let text = proxy.report(&[]).stdout;
+        assert!(text.contains("runs only for a retry"), "{text}");
+        assert_eq!(text.contains(test_by_hand), needs_test, "{text}");
+        assert_eq!(api.upstream.executions_total(), 2);
+    }
 }
 
 /// Starts a proxy whose probe gets `status` and `body`, whatever it asks for.
