@@ -61,9 +61,9 @@ use self::{
 use crate::{
     file_error,
     jwt::Verifier,
-    report::{Checks, Report},
+    report::{Checks, FailedCheck, Instances, Report},
     runtime::shutdown::{Phase, Shutdown},
-    store::{self, Store, checks::unresolved::LatestCount},
+    store::{self, Store, backend::status::StatusRead, checks::unresolved::LatestCount},
     telemetry::{log::with_sources, metrics::Metrics, timestamp},
 };
 
@@ -131,6 +131,9 @@ pub(crate) struct ReloadRequest {
     pub(crate) reply: oneshot::Sender<Result<Reloaded, String>>,
 }
 
+/// Builds the report from the results that need a reply from the store.
+pub(crate) type MakeReport = Box<dyn Fn(Checks, StatusRead) -> Report + Send + Sync>;
+
 pub(crate) struct Admin {
     auth: Arc<Auth>,
     show_responses: AtomicBool,
@@ -141,7 +144,7 @@ pub(crate) struct Admin {
     pub(crate) drain: Notify,
     reloads: mpsc::Sender<ReloadRequest>,
     metrics: Arc<Metrics>,
-    report: Box<dyn Fn(Checks) -> Report + Send + Sync>,
+    report: MakeReport,
     unknown: LatestCount,
     /// The store and routes in use, as `/overview` shows them.
     configuration: ArcSwap<Value>,
@@ -157,7 +160,7 @@ impl Admin {
         shutdown: Shutdown,
         reloads: mpsc::Sender<ReloadRequest>,
         metrics: Arc<Metrics>,
-        report: Box<dyn Fn(Checks) -> Report + Send + Sync>,
+        report: MakeReport,
         unknown: LatestCount,
     ) -> Arc<Self> {
         let readiness_check = ReadinessCheck::new(Arc::clone(&store), shutdown.clone());
@@ -216,6 +219,21 @@ impl Admin {
 
         let concealer = records::Concealer::new(&routes.expansions);
         self.concealer.store(Arc::new(concealer));
+    }
+
+    /// Checks the store and the JWT keys for a status. This has no effect on `/readyz`.
+    pub(crate) async fn failed_checks(&self) -> Vec<FailedCheck> {
+        self.readiness_check.failed_checks_uncached().await
+    }
+
+    /// Returns the `failed` checks with the latest periodic count of unknown outcomes.
+    pub(crate) fn checks(&self, failed: Vec<FailedCheck>) -> Checks {
+        let unknown = self.unknown.get();
+        Checks {
+            failed,
+            unknown,
+            unknown_records: unknown.totals.count,
+        }
     }
 
     /// Returns the current rule of the route that `record` names, or the default if it is gone.
@@ -399,11 +417,16 @@ async fn overview(
 }
 
 async fn report(State(admin): State<Arc<Admin>>) -> Json<Report> {
-    Json((admin.report)(Checks {
-        failed: admin.readiness_check.failed_checks().await,
-        unknown: admin.unknown.get(),
-        unknown_records: admin.unknown.current_number(&admin.store).await,
-    }))
+    let checks = async {
+        let failed = admin.readiness_check.failed_checks().await;
+        Checks {
+            unknown_records: admin.unknown.current_number(&admin.store).await,
+            ..admin.checks(failed)
+        }
+    };
+
+    let (checks, statuses) = tokio::join!(checks, admin.store.read_statuses(Instances::READ_LIMIT));
+    Json((admin.report)(checks, statuses))
 }
 
 async fn not_found() -> ApiError {

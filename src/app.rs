@@ -9,6 +9,7 @@ mod fd_limit;
 mod reload;
 pub(crate) mod sample_probe;
 mod scrape_metrics;
+mod status;
 mod systemd;
 
 use std::{
@@ -20,12 +21,14 @@ use std::{
 use tokio::{net::TcpListener, sync::mpsc, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
 
+use self::status::StatusWriter;
 pub(crate) use self::{control_loop::run, error::AppError};
 use crate::{
-    admin::{Admin, ReloadRequest},
+    admin::{Admin, MakeReport, ReloadRequest},
     config::{Diagnostic, Revision, Settings, Severity},
     jwt::Verifier,
     proxy::{ConfigSnapshot, Proxy},
+    report::Reporter,
     runtime::{
         memory_budget::MemoryBudget,
         shutdown::{Phase, Shutdown},
@@ -40,7 +43,6 @@ use crate::{
 };
 pub(crate) use crate::{
     proxy::{ListenAddress, rejection_status, simulated::SIMULATED_STATUS},
-    report::Report,
     runtime::workers,
     store::{checks::id_settings::ChangePermission, migrate},
     telemetry::unsafe_text,
@@ -61,6 +63,8 @@ pub struct App {
     server: Arc<Server>,
     tracer: Tracer,
     admin: Arc<Admin>,
+    /// `None` unless the store is shared.
+    status: Option<Arc<StatusWriter>>,
     shutdown: Shutdown,
     metrics: Arc<Metrics>,
     /// This token is cancelled only after the proxy has stopped, so that health checks and metrics
@@ -128,6 +132,10 @@ async fn open_store(
     } else {
         Ok(store::open_or_retry(&settings.store, memory, &runtimes).await)
     }
+}
+
+fn make_report(reporter: Arc<Reporter>) -> MakeReport {
+    Box::new(move |checks, statuses| reporter.report(checks, &reporter.others(statuses)))
 }
 
 fn has_enforcing_route(settings: &Settings) -> bool {
@@ -263,7 +271,8 @@ impl App {
 
         // Build the admin API and the sources of its metrics.
         scrape_metrics::register_report(&metrics, &proxy);
-        let report = Box::new(move |checks| Report::new(&proxy, checks));
+        let address = proxy_listener.local_address().to_owned();
+        let reporter = Reporter::new(proxy, &address);
         let unknown = unresolved::spawn_watcher(
             Arc::clone(&store),
             settings.store.timeout,
@@ -275,15 +284,23 @@ impl App {
             shutdown.clone(),
             reloads,
             Arc::clone(&metrics),
-            report,
+            make_report(Arc::clone(&reporter)),
             unknown,
         );
         admin.apply_settings(&settings.admin);
         admin.configure(&settings.store, &settings.routes, verifier.clone());
         scrape_metrics::register_server(&metrics, &server);
 
+        let status = settings.store.location.is_shared().then(|| {
+            StatusWriter::start(
+                Arc::clone(&store),
+                Arc::clone(&admin),
+                reporter,
+                shutdown.clone(),
+            )
+        });
+
         // Start serving.
-        let address = proxy_listener.local_address().to_owned();
         let serve_proxy = Arc::clone(&server).serve(proxy_listener, Arc::clone(workers));
         let proxy_task = tokio::spawn(serve_proxy);
 
@@ -305,6 +322,7 @@ impl App {
             server,
             tracer,
             admin,
+            status,
             shutdown,
             metrics,
             stop_admin,
@@ -452,7 +470,7 @@ impl App {
         let result = self.wait_for_proxy().await;
 
         let remaining = grace.saturating_sub(started.elapsed());
-        self.flush_traces(remaining).await;
+        self.finish_telemetry(remaining).await;
         self.shut_down_admin().await;
         result
     }
@@ -494,14 +512,20 @@ impl App {
         }
     }
 
-    /// Exports the last spans. Waits for the `remaining` grace period, but at least `MIN_TIMEOUT`,
-    /// and at most `MAX_TIMEOUT` so that an unreachable collector cannot delay the exit for long.
-    async fn flush_traces(&self, remaining: Duration) {
+    /// Exports the last spans, and removes the status. Waits for the `remaining` grace period, but
+    /// at least `MIN_TIMEOUT`, and at most `MAX_TIMEOUT` so that an unreachable collector or store
+    /// cannot delay the exit for long.
+    async fn finish_telemetry(&self, remaining: Duration) {
         const MIN_TIMEOUT: Duration = Duration::from_millis(250);
         const MAX_TIMEOUT: Duration = Duration::from_secs(2);
 
         let timeout = remaining.clamp(MIN_TIMEOUT, MAX_TIMEOUT);
-        self.tracer.flush(timeout).await;
+        let remove_status = async {
+            if let Some(status) = &self.status {
+                let _ = tokio::time::timeout(timeout, status.remove()).await;
+            }
+        };
+        tokio::join!(self.tracer.flush(timeout), remove_status);
     }
 
     /// Ends the grace period and stops the admin API. Call this after the proxy has stopped.

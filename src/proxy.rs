@@ -9,7 +9,7 @@ mod limits;
 pub(crate) mod observe;
 mod passthrough;
 pub(crate) mod protect;
-mod random;
+pub(crate) mod random;
 pub(crate) mod reply;
 pub(crate) mod request;
 #[cfg(test)]
@@ -290,7 +290,7 @@ pub struct Proxy {
     pub(crate) config: ArcSwap<ConfigSnapshot>,
     pub(crate) store: Arc<Store>,
     /// The optional HMAC key for record IDs, fingerprints and caller tags.
-    hash_key: HashKey,
+    pub(crate) hash_key: HashKey,
     parts_key: PartsKey,
     pub(crate) shutdown: Shutdown,
     pub(crate) metrics: Arc<Metrics>,

@@ -19,7 +19,7 @@ use std::{
         Arc, OnceLock,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
@@ -39,7 +39,11 @@ pub use self::{
     settings::{ClusterAddress, Location, RedisAddress, RedisEndpoint, Settings},
 };
 use self::{
-    backend::{Part, Selection, listing::MAX_PAGE_SIZE},
+    backend::{
+        Part, Selection,
+        listing::MAX_PAGE_SIZE,
+        status::{InstanceId, StatusRead},
+    },
     checks::{
         health::HealthTracker,
         identity::IdentityWatch,
@@ -63,6 +67,9 @@ use crate::{
 
 /// How many times a read starts on a record that keeps changing while it is being read.
 const MAX_READ_ATTEMPTS: usize = 4;
+
+/// The longest that statuses may delay a report or a reload, whatever `store.timeout` is.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Linearizable record storage with expiry, timed by the backend's clock.
 ///
@@ -216,6 +223,20 @@ impl Store {
         self.backend()?.swap_settings(expected, new).await
     }
 
+    /// See [`Backend::write_status`].
+    pub(crate) async fn write_status(
+        &self,
+        id: &InstanceId,
+        status: Option<&[u8]>,
+    ) -> Result<(), StoreError> {
+        within_status_timeout(self.backend()?.write_status(id, status)).await
+    }
+
+    /// See [`Backend::read_statuses`].
+    pub(crate) async fn read_statuses(&self, limit: usize) -> StatusRead {
+        within_status_timeout(self.backend()?.read_statuses(limit)).await
+    }
+
     /// Checks that the store is reachable and can accept claims. Used for readiness.
     pub async fn ping(&self) -> Result<(), StoreError> {
         // Two stores cause other errors, such as an apparent data loss, which would hide them.
@@ -335,6 +356,15 @@ impl Store {
     pub(crate) fn last_data_loss(&self) -> Option<WallMillis> {
         *self.last_data_loss.lock()
     }
+}
+
+async fn within_status_timeout<T>(
+    operation: impl Future<Output = Result<T, StoreError>>,
+) -> Result<T, StoreError> {
+    let timed_out = |_| StoreError::no_reply(format!("no reply within {STATUS_TIMEOUT:?}"));
+    timeout(STATUS_TIMEOUT, operation)
+        .await
+        .map_err(timed_out)?
 }
 
 #[cfg(test)]

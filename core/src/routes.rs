@@ -16,6 +16,7 @@
 //! a `%2F` in the path, and [`RouteTable::check_method_override`] a header such as
 //! `X-HTTP-Method-Override`.
 
+mod digests;
 mod expansions;
 mod host;
 pub mod id_settings;
@@ -30,6 +31,7 @@ mod when;
 
 use std::{cell::OnceCell, cmp::Ordering, collections::HashSet, slice, sync::Arc};
 
+pub use digests::RouteDigests;
 pub use expansions::{Expansion, Expansions, Replacer};
 pub use host::HostPattern;
 use http::Method;

@@ -32,6 +32,9 @@ pub(crate) struct Reloaded {
     pub(crate) file_changed: bool,
     pub(crate) changes: Vec<String>,
     pub(crate) needs_restart: Vec<String>,
+    /// The names of the instances that still run other routes, unless they are draining.
+    #[serde(default)]
+    pub(crate) other_instances: Vec<String>,
     pub(crate) warnings: Vec<String>,
 }
 

@@ -162,7 +162,19 @@ impl ReadinessCheck {
     /// Returns the faults for the report. Unlike readiness, it includes those that no client notices
     /// because no route enforces.
     pub(super) async fn failed_checks(&self) -> Vec<FailedCheck> {
-        let reasons = self.dependency_reasons(StoreCheck::Include).await;
+        self.to_checks(self.dependency_reasons(StoreCheck::Include).await)
+    }
+
+    /// Like [`Self::failed_checks`], but `/readyz` neither waits for this ping nor reuses it.
+    pub(super) async fn failed_checks_uncached(&self) -> Vec<FailedCheck> {
+        let reply = timeout(PING_TIMEOUT, self.store.ping()).await;
+
+        let mut reasons = self.dependency_reasons(StoreCheck::Exclude).await;
+        reasons.extend(ping_result(&reply).err());
+        self.to_checks(reasons)
+    }
+
+    fn to_checks(&self, reasons: Vec<NotReady>) -> Vec<FailedCheck> {
         let checks = reasons.into_iter().filter_map(NotReady::check);
 
         if self.has_protected_routes.load(Relaxed) {
@@ -219,11 +231,7 @@ impl ReadinessCheck {
         }
 
         let reply = timeout(PING_TIMEOUT, self.store.ping()).await;
-        let result = match &reply {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(error)) => Err(not_ready_reason(error)),
-            Err(Elapsed { .. }) => Err(NotReady::StoreNoResponse),
-        };
+        let result = ping_result(&reply);
 
         let is_changed = last_ping.is_none_or(|previous| previous.result != result);
         if is_changed {
@@ -235,6 +243,14 @@ impl ReadinessCheck {
             result,
         });
         result
+    }
+}
+
+fn ping_result(reply: &Result<Result<(), StoreError>, Elapsed>) -> Result<(), NotReady> {
+    match reply {
+        Ok(Ok(())) => Ok(()),
+        Ok(Err(error)) => Err(not_ready_reason(error)),
+        Err(Elapsed { .. }) => Err(NotReady::StoreNoResponse),
     }
 }
 

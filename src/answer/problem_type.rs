@@ -2,13 +2,23 @@
 
 use http::StatusCode;
 use oncegate_core::idempotency::protocol::rejection::SdkCategory;
-use strum::{Display, IntoStaticStr, VariantArray};
+use strum::{Display, EnumString, IntoStaticStr, VariantArray};
 
 use crate::fault::Fault;
 
 /// The kind of a problem. It converts to the end of the `type` URI, such as `key-missing`.
 #[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Display, IntoStaticStr, VariantArray,
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Display,
+    EnumString,
+    IntoStaticStr,
+    VariantArray,
 )]
 #[strum(serialize_all = "kebab-case")]
 pub(crate) enum ProblemType {

@@ -251,8 +251,8 @@ impl ControlLoop {
             None => Duration::ZERO,
         };
         tokio::select! {
-            () = self.app.flush_traces(remaining) => {}
-            // A stop signal ends the wait for the trace collector.
+            () = self.app.finish_telemetry(remaining) => {}
+            // A stop signal ends the wait for the trace collector and the store.
             () = self.signals.wait_for_stop() => {}
         }
         self.app.shut_down_admin().await;

@@ -23,6 +23,7 @@ use crate::{
     admin::token_file::{TokenFile, TokenFileError},
     config::Settings,
     proxy::protect::forward_auth::stranger::{StrangerLookup, look_up_stranger},
+    report::{Instances, name_list},
     runtime::descriptors,
     store::{
         self, Location,
@@ -73,6 +74,9 @@ pub(crate) async fn run_checks(settings: &Settings) -> CheckResults {
         findings.extend(encryption::diagnose(&settings.store).await);
         findings.extend(open::inspect_address(&settings.store).await);
     }
+    if is_store_reachable && settings.store.location.is_shared() {
+        findings.extend(check_instances(settings).await);
+    }
 
     for (section, validity) in certificates::configured(settings) {
         findings.push(check_certificate(section, validity));
@@ -85,6 +89,38 @@ pub(crate) async fn run_checks(settings: &Settings) -> CheckResults {
         is_store_reachable,
         is_store_new,
     }
+}
+
+/// Compares the live instances with each other, and with the routes in `settings`.
+async fn check_instances(settings: &Settings) -> Vec<Finding> {
+    let check = "instances";
+    let stored = open::read_statuses(&settings.store, Instances::READ_LIMIT).await;
+    let instances = Instances::decode(stored);
+    let mut findings = Vec::new();
+
+    if let Some(found) = instances.disagreement() {
+        let message = format!("{} ({})", found.title, found.details.join("; "));
+        let remedy = found.remedy.unwrap_or_default();
+        findings.push(if found.fails_check {
+            Finding::error(check, message, remedy)
+        } else {
+            Finding::warning(check, message, remedy)
+        });
+    }
+
+    let routes = settings.routes.digests(&settings.store.hash_key);
+    let count = instances.serving_count();
+    if let Some(names) = name_list(instances.without_routes(&routes)) {
+        let message = format!("other routes than this file's run on {names}");
+        let remedy = "give every instance the same file, and reload it";
+        findings.push(Finding::warning(check, message, remedy));
+    } else if count > 1 {
+        let message = format!("{count} running, with the routes of this file");
+        findings.push(Finding::ok(check, message));
+    }
+
+    findings.extend(instances.gap.map(|gap| Finding::warning(check, gap, "")));
+    findings
 }
 
 /// Connects to each URL, and reports the first that is unreachable.

@@ -52,11 +52,22 @@ impl App {
             }
         }
 
-        if let Some(request) = request {
-            let reply = result.map_err(|error| error.with_diagnostics());
-            // The send fails only if nothing waits for the reply any more.
-            let _ = request.reply.send(reply);
-        }
+        // A signal cancels this future, so another task must wait for the store. Otherwise a reload
+        // that has been applied could be answered as interrupted.
+        let mut reply = result.map_err(|error| error.with_diagnostics());
+        let status = self.status.clone();
+        tokio::spawn(async move {
+            if let Some(status) = &status {
+                status.write(Vec::new()).await;
+            }
+            if let Some(request) = request {
+                if let (Some(status), Ok(reloaded)) = (&status, &mut reply) {
+                    status.add_other_instances(reloaded).await;
+                }
+                // The send fails only if nothing waits for the reply any more.
+                let _ = request.reply.send(reply);
+            }
+        });
     }
 
     async fn try_reload(
@@ -232,6 +243,7 @@ impl App {
             file_changed: !self.revision.has_same_file(&old_revision),
             changes: changes::describe(&old_settings, &self.settings, changed_keys),
             needs_restart: needs_restart.into_iter().map(str::to_owned).collect(),
+            other_instances: Vec::new(),
             warnings: warnings.map(ToString::to_string).chain(losses).collect(),
         }
     }

@@ -72,5 +72,8 @@ fn describe_reload(reloaded: &Reloaded) -> String {
     for key in &reloaded.needs_restart {
         text += &format!("  {key} is NOT applied until a restart\n");
     }
+    for name in &reloaded.other_instances {
+        text += &format!("  {name} still runs other routes\n");
+    }
     text
 }

@@ -41,7 +41,8 @@ const LIMITS: Limits = Limits {
 /// For PostgreSQL, checks the version, role, fsync, schema, privileges, locks and standbys. For the
 /// embedded store, checks the file, free space and sync time. Test writes are removed afterwards.
 /// Also checks for two stores behind one address (experimental), and checks certificates, unknown
-/// outcomes and the readiness of a running instance. A check that cannot run never says "ok".
+/// outcomes, the routes of all live instances, and the readiness of the local one. A check that
+/// cannot run never says "ok".
 ///
 /// Exits with 0 if no check fails, 1 if one does, 69 if the store or upstream is unreachable, and
 /// 78 if the configuration is invalid.

@@ -22,8 +22,8 @@ use crate::{
 /// Show what clients are getting, what is wrong, and the counts of each route
 ///
 /// Starts with what requests with a key got in the last 15 minutes, and with the findings about
-/// the clients, oncegate, the store and the API. The counts of each route cover one instance since
-/// its startup.
+/// the clients, oncegate, the store and the API. The counts of each route cover all live instances
+/// that share the store, each since its startup.
 ///
 /// The kinds of findings are experimental, and may change in a minor release.
 ///
@@ -33,7 +33,7 @@ pub(super) struct Args {
     #[command(flatten)]
     connection: AdminArgs,
 
-    /// Exit with 1 if a finding is an error, or a route's requests have recently been failing
+    /// Exit with 1 if any instance has an error, or a route's requests have recently been failing
     #[arg(long)]
     check: bool,
 
@@ -63,7 +63,15 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
 fn render(report: &Report) -> String {
     let mut text = summary_text(report);
 
-    text += &format!("\nSince the start at {}", report.since);
+    if report.instances.len() > 1 {
+        text += &format!("\n{} instances:\n", report.instances.len());
+        for instance in &report.instances {
+            text += &format!("  {} ({})\n", instance.name, instance.text);
+        }
+        text += "\nSince each instance started";
+    } else {
+        text += &format!("\nSince the start at {}", report.since);
+    }
     if let Some(id) = &report.store_id {
         text += &format!(" (store ID {})", printable(id));
     }

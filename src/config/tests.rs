@@ -421,6 +421,45 @@ key = { required = true, max_length = 40 }
     );
 }
 
+/// Instances of other builds compare these.
+#[test]
+fn route_digests_are_frozen() {
+    let digests = |store: &str, token: &str| {
+        let text = format!(
+            r#"
+upstream.url = "http://127.0.0.1:9000"
+{store}
+defaults = {{ mode = "shadow", retention = "48h" }}
+[[route]]
+name = "pay"
+path = "/pay/${{TOKEN:-{token}}}"
+mode = "enforce"
+key = {{ required = true, max_length = 40 }}
+"#
+        );
+        let settings = load_text(&text).unwrap().settings;
+        let digests = settings.routes.digests(&settings.store.hash_key);
+        [digests.enforcing_digest, digests.routes_digest]
+    };
+    let with_key = format!("store.hash_key = \"{}\"", "A".repeat(43));
+
+    assert_eq!(
+        digests("", "one"),
+        [
+            "5485523907d2e9c6c1d4d5991c701f82",
+            "1035909b609a0665652533d02dfe99b1"
+        ]
+    );
+    assert_eq!(digests("", "other"), digests("", "one"));
+    assert_eq!(
+        digests(&with_key, "one"),
+        [
+            "1202d86385e261f6648bcae6870b6cca",
+            "a9fdc1b7fb34f16d51ee00d5a6a45231"
+        ]
+    );
+}
+
 #[test]
 fn stored_names_of_text_settings_are_frozen() {
     let text = r#"

@@ -6,7 +6,7 @@ use crate::upstream::headers::Pseudonym;
 
 /// # Panics
 /// Panics if the OS random number generator fails, since claims are unsafe without unique tokens.
-pub(super) fn random_bytes<const N: usize>() -> [u8; N] {
+pub(crate) fn random_bytes<const N: usize>() -> [u8; N] {
     // Every call reads from the OS. With buffered randomness, two VMs cloned from one snapshot
     // would generate the same tokens, and each would treat the other's claims as its own.
     let mut bytes = [0; N];

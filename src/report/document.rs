@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::proxy::observe::tally::RECENT_MINUTES;
 
-/// The report on one instance. `docs/reference/report.md` explains it.
+/// The report of one instance, with what it knows of the others. `docs/reference/report.md`
+/// explains it.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub(crate) struct Report {
     /// When the instance started, in RFC 3339 format.
@@ -21,6 +22,9 @@ pub(crate) struct Report {
     /// The most urgent finding comes first.
     pub(crate) findings: Vec<FindingReport>,
     pub(crate) summary: Summary,
+    /// The live instances that share the store and the namespace. This one comes first.
+    #[serde(default)]
+    pub(crate) instances: Vec<InstanceReport>,
     /// The store's random ID, once it has one.
     pub(crate) store_id: Option<String>,
     /// The number of unknown outcomes in the store, including those of other instances.
@@ -29,6 +33,25 @@ pub(crate) struct Report {
     /// The busiest requests that matched no route, or only an off `/{*rest}`, by method and path.
     /// It is empty unless `log.path` is set.
     pub(crate) unmatched: BTreeMap<String, u64>,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub(crate) struct InstanceReport {
+    /// Random, and new at each start.
+    pub(crate) id: String,
+    /// The host's name and the listening address, such as `web-1 at 0.0.0.0:8080`.
+    pub(crate) name: String,
+    pub(crate) build: String,
+    pub(crate) is_this: bool,
+    pub(crate) draining: bool,
+    /// The time since it wrote its status, by the store's clock.
+    pub(crate) age_seconds: u64,
+    /// The kinds of its own findings that fail `--check`.
+    pub(crate) errors: Vec<String>,
+    /// How many routes did not fit in its status, so that their counts are missing.
+    pub(crate) omitted_routes: u32,
+    /// What people are shown beside the name. The wording may change.
+    pub(crate) text: String,
 }
 
 /// Something that an operator should know. The wording of its texts may change.
@@ -80,14 +103,25 @@ pub(crate) struct RouteReport {
     pub(crate) card: Card,
     /// What requests with a key have got in the last 15 minutes, with the largest group first.
     pub(crate) recent: Vec<AnswerGroup>,
-    /// Set in enforce mode.
+    /// This instance's counts in enforce mode.
     pub(crate) requests: Option<Requests>,
-    /// Set in shadow mode.
+    /// This instance's counts in shadow mode.
     pub(crate) shadow: Option<ShadowCounts>,
+    #[serde(default)]
+    pub(crate) all_instances: RouteTotals,
     /// Headers with `idempoten` in their name, of the latest requests without a key.
     pub(crate) key_like_headers: Vec<String>,
     /// What happens to a retry after no answer from the API.
     pub(crate) lost_response: LostResponse,
+}
+
+/// The sums over the live instances, each since its start.
+#[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
+pub(crate) struct RouteTotals {
+    /// Set if the route enforces on any instance.
+    pub(crate) requests: Option<Requests>,
+    /// Set if the route is in shadow mode on any instance.
+    pub(crate) shadow: Option<ShadowCounts>,
 }
 
 /// The recent requests whose access lines have the same `status`, `outcome`, `problem` and `cause`.
@@ -239,7 +273,8 @@ pub(crate) struct Prediction {
     pub(crate) text: String,
 }
 
-/// What people are shown of one route. It omits counts of zero. The wording may change.
+/// What people are shown of one route, on all instances. It omits counts of zero. The wording may
+/// change.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub(crate) struct Card {
     /// The requests since the start, apart from those in `predictions`.

@@ -227,11 +227,15 @@ impl Instance<'_> {
         if mode != Mode::Off {
             kinds.extend(Risk::of(&route.policy).into_iter().map(Kind::Risk));
         }
+        // Without any here, those of another instance are the finding `other-instance`.
+        if counts.shadow.accepted_repeats > 0 {
+            let total = self.total(route, Mode::Shadow).unwrap_or_default();
+            kinds.push(Kind::ShadowDuplicates {
+                count: total.get("accepted_repeats"),
+                has_hashes: total.get("repeated_hashes") > 0,
+            });
+        }
         kinds.extend([
-            Kind::ShadowDuplicates {
-                count: counts.shadow.accepted_repeats,
-                has_hashes: counts.shadow.repeated_hashes > 0,
-            },
             Kind::SuspectedDuplicates(metrics.count(RouteEvent::SuspectedDuplicate)),
             Kind::ChangedHeader(counts.changed_headers),
             Kind::ReplayedOtherBody(metrics.count(RouteEvent::ReplayedOtherBody)),

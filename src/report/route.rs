@@ -15,24 +15,23 @@ use oncegate_core::{
 
 use super::{
     Instance,
+    counts::Counts,
     document::{
         AnswerClass::{self, *},
-        AnswerGroup, Card, Count, LostResponse, Recovery, Requests, RouteReport, ShadowCounts,
+        AnswerGroup, Card, Count, LostResponse, Recovery, Requests, RouteReport, RouteTotals,
+        ShadowCounts,
     },
     findings::{Finding, MIN_INCONCLUSIVE},
     traffic::Traffic,
 };
 use crate::{
-    answer::{Answer, IdempotencyStatus, ProblemType},
+    answer::{Answer, ProblemType},
     proxy::{
-        observe::{
-            shadow::{Duplicate, ShadowStats},
-            tally::Tally,
-        },
+        observe::{shadow::Duplicate, tally::Tally},
         protect::probe::verification::{Absence, History},
     },
     runtime::boot_time::BootTime,
-    telemetry::{metrics::RouteEvent, timestamp},
+    telemetry::timestamp,
 };
 
 impl Instance<'_> {
@@ -44,26 +43,15 @@ impl Instance<'_> {
 
     fn route_report(&self, route: &Arc<Route>, findings: &[Finding<'_>]) -> RouteReport {
         let traffic = &self.traffic[route.index];
-        let observations = self.config.observations(route);
-        let (counts, without_key) = (observations.counts(), observations.without_key());
+        let key_like_headers = self.config.observations(route).counts().key_like_headers.0;
 
-        let metrics = self.config.route_metrics(route);
-        let requests = Requests {
-            executed: observations.executed(),
-            server_errors: metrics.count(RouteEvent::StoredServerError),
-            replayed: metrics.requests(IdempotencyStatus::Replayed),
-            released: observations.released(),
-            unknown: metrics.unknown.total(),
-            cancelled: metrics.requests(IdempotencyStatus::Cancelled),
-            rejected: by_name(&counts.rejected),
-            without_key,
+        let (mode, own) = (route.policy.mode, Counts::read(self.config, route));
+        let total = |mode| self.total(route, mode);
+        let all_instances = RouteTotals {
+            requests: total(Mode::Enforce).as_ref().map(Counts::requests),
+            shadow: total(Mode::Shadow).as_ref().map(Counts::shadow),
         };
-        let mode = route.policy.mode;
-        let mut card = match mode {
-            Mode::Enforce => requests.card(&counts.rejected),
-            Mode::Shadow => counts.shadow.card(without_key, &route.policy),
-            Mode::Off => Card::default(),
-        };
+        let mut card = all_instances.card(&route.policy);
 
         let is_idle = card.counts.is_empty() && card.predictions.is_empty();
         let lost_response = self.lost_response(route, traffic.mode);
@@ -71,7 +59,7 @@ impl Instance<'_> {
         if is_idle && traffic.unused_since.is_some() && traffic.answers.is_empty() {
             facts.push("this route has had no request".to_owned());
         }
-        for header in &counts.key_like_headers.0 {
+        for header in &key_like_headers {
             facts.push(format!("requests without a key had the header `{header}`"));
         }
         // These two are the defaults of their modes.
@@ -90,9 +78,10 @@ impl Instance<'_> {
             listed: is_active || findings.iter().any(is_own),
             card,
             recent: traffic.groups(),
-            requests: (mode == Mode::Enforce).then_some(requests),
-            shadow: (mode == Mode::Shadow).then(|| counts.shadow.counts(without_key)),
-            key_like_headers: counts.key_like_headers.0,
+            requests: (mode == Mode::Enforce).then(|| own.requests()),
+            shadow: (mode == Mode::Shadow).then(|| own.shadow()),
+            all_instances,
+            key_like_headers,
             lost_response,
         }
     }
@@ -214,8 +203,23 @@ impl Traffic<'_> {
     }
 }
 
+impl RouteTotals {
+    fn card(&self, policy: &Policy) -> Card {
+        let shadow = self.shadow.as_ref();
+        let mut card = shadow.map_or_default(|shadow| shadow.card(policy));
+
+        for row in self.requests.iter().flat_map(Requests::rows) {
+            match card.counts.iter_mut().find(|one| one.label == row.label) {
+                Some(same) => same.count += row.count,
+                None => card.counts.push(row),
+            }
+        }
+        card
+    }
+}
+
 impl Requests {
-    fn card(&self, rejected: &BTreeMap<ProblemType, u64>) -> Card {
+    fn rows(&self) -> Vec<Count> {
         let stored_error = "with a stored server error";
         let mut counts = vec![
             row(self.executed, "executed", Executed, None),
@@ -227,37 +231,18 @@ impl Requests {
             row(self.without_key, "without a key", Unprotected, None),
         ];
 
-        let mut rejected = Vec::from_iter(rejected);
-        rejected.sort_by_key(|&(problem, _)| <&str>::from(problem));
-        for (problem, &count) in rejected {
-            let label = format!("rejected with {problem}");
-            counts.push(row(count, &label, problem.class(), None));
+        for (name, &count) in &self.rejected {
+            let class = name.parse().map_or(Other, ProblemType::class);
+            counts.push(row(count, &format!("rejected with {name}"), class, None));
         }
-
-        Card {
-            counts: counts.into_iter().flatten().collect(),
-            ..Card::default()
-        }
+        counts.into_iter().flatten().collect()
     }
 }
 
-impl ShadowStats {
-    fn counts(&self, without_key: u64) -> ShadowCounts {
-        ShadowCounts {
-            would_execute: self.would_execute,
-            would_replay: self.would_replay,
-            would_block: self.would_block,
-            would_reject: by_name(&self.would_reject),
-            without_key,
-            not_observed: self.not_observed,
-            duplicates: by_name(&self.duplicates),
-            repeated_hashes: self.repeated_hashes,
-        }
-    }
-
-    fn card(&self, without_key: u64, policy: &Policy) -> Card {
+impl ShadowCounts {
+    fn card(&self, policy: &Policy) -> Card {
         let counts = [
-            row(without_key, "without a key", Unprotected, None),
+            row(self.without_key, "without a key", Unprotected, None),
             row(self.not_observed, "not evaluated", Unprotected, None),
         ];
 
@@ -270,9 +255,12 @@ impl ShadowStats {
             predict(self.would_replay, "replayed", Repeat, None),
             predict(self.would_block, "blocked", Repeat, Some(running)),
         ];
-        for (problem, &count) in &self.would_reject {
-            let verdict = format!("rejected: {problem}");
-            predictions.push(predict(count, &verdict, problem.class(), problem.hint()));
+        for (name, &count) in &self.would_reject {
+            // A later build may have more types.
+            let problem = name.parse().ok();
+            let class = problem.map_or(Other, ProblemType::class);
+            let hint = problem.and_then(ProblemType::hint);
+            predictions.push(predict(count, &format!("rejected: {name}"), class, hint));
         }
 
         let twice = match self.repeated_hashes {
@@ -285,14 +273,14 @@ impl ShadowStats {
         } else {
             "enforcing would have replayed the error"
         };
-        let duplicates = self.duplicates.iter().filter_map(|(duplicate, &count)| {
-            let label = duplicate.to_string();
+        let duplicates = self.duplicates.iter().filter_map(|(label, &count)| {
+            let duplicate = Duplicate::parse(label)?;
             if duplicate.has_probably_executed_twice() {
-                row(count, &label, ExecutedTwice, Some(twice))
+                row(count, label, ExecutedTwice, Some(twice))
             } else if duplicate.has_succeeded_after_error() {
-                row(count, &label, Other, Some(after_error))
+                row(count, label, Other, Some(after_error))
             } else {
-                row(count, &label, Other, None)
+                row(count, label, Other, None)
             }
         });
 
@@ -303,9 +291,7 @@ impl ShadowStats {
             facts: Vec::new(),
         }
     }
-}
 
-impl ShadowCounts {
     /// Says what enforcing would have refused, unless no request has been evaluated.
     pub(super) fn prediction(&self) -> Option<String> {
         let refused: u64 = self.would_reject.values().sum();
@@ -398,29 +384,21 @@ fn row(count: u64, label: &str, class: AnswerClass, hint: Option<&str>) -> Optio
     })
 }
 
-/// Converts the keys of `counts` for JSON.
-fn by_name(counts: &BTreeMap<impl ToString, u64>) -> BTreeMap<String, u64> {
-    counts
-        .iter()
-        .map(|(key, count)| (key.to_string(), *count))
-        .collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn prediction_starts_with_the_most_frequent_reason() {
-        let stats = ShadowStats {
+        let counts = ShadowCounts {
             would_execute: 1,
-            would_reject: [(ProblemType::KeyMissing, 2), (ProblemType::KeyReused, 7)].into(),
+            would_reject: [("key-missing".into(), 2), ("key-reused".into(), 7)].into(),
             not_observed: 5,
-            ..ShadowStats::default()
+            ..ShadowCounts::default()
         };
 
         assert_eq!(
-            stats.counts(0).prediction().unwrap(),
+            counts.prediction().unwrap(),
             "would have refused 9 of 10 since the start: key-reused, key-missing (5 more could \
              not be evaluated)"
         );

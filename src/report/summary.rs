@@ -56,7 +56,7 @@ impl Instance<'_> {
         let predictions = routes.iter().filter_map(|route| {
             Some(Prediction {
                 route: route.name.clone(),
-                text: route.shadow.as_ref()?.prediction()?,
+                text: route.all_instances.shadow.as_ref()?.prediction()?,
             })
         });
         Summary {

@@ -12,6 +12,7 @@ pub(crate) mod listing;
 pub(crate) mod memory;
 pub(super) mod postgres;
 pub(crate) mod redis;
+pub(crate) mod status;
 mod tombstones;
 
 use std::time::Duration;
@@ -26,6 +27,7 @@ use oncegate_core::idempotency::{
 
 use self::{
     listing::{Cursor, IndexProgress, Page},
+    status::{InstanceId, StatusRead},
     tombstones::Tombstones,
 };
 use super::{
@@ -261,6 +263,22 @@ pub trait Backend: Send + Sync + 'static {
         new: &[u8],
     ) -> Result<Option<Bytes>, StoreError> {
         self.swap_settings(expected, Some(new)).await
+    }
+
+    /// Stores the [`status`] of an instance, even if the store is full. `None` removes it.
+    ///
+    /// A backend that only one instance can open needs neither this nor [`Self::read_statuses`].
+    async fn write_status(
+        &self,
+        _id: &InstanceId,
+        _status: Option<&[u8]>,
+    ) -> Result<(), StoreError> {
+        Ok(())
+    }
+
+    /// Returns up to `limit` (at least 1) statuses that have not expired.
+    async fn read_statuses(&self, _limit: usize) -> StatusRead {
+        Ok(Vec::new())
     }
 
     /// Looks for data loss and low capacity. Called about once per second by a running proxy, and

@@ -11,13 +11,14 @@ use bytes::Bytes;
 use tokio::{runtime::Handle, task::spawn_blocking, time::sleep};
 
 use super::{
-    Backend, Location, OpenError, Rotation, Settings, Store,
+    Backend, Location, OpenError, Rotation, Settings, Store, StoreError,
     backend::{
         embedded,
         finding::Finding,
         memory::MemoryBackend,
         postgres::{self, PostgresBackend},
         redis::{self, RedisBackend},
+        status::StatusRead,
     },
     checks::address::{self, AddressCheck},
 };
@@ -221,6 +222,14 @@ pub async fn check_credentials(settings: Settings) -> Result<(), String> {
         Location::Redis(_) | Location::Sentinel(_) | Location::Cluster(_) => {
             redis::check_credentials(&settings).await
         }
+    }
+}
+
+/// Returns up to `limit` statuses of a shared store, without writing to it.
+pub(crate) async fn read_statuses(settings: &Settings, limit: usize) -> StatusRead {
+    match open_read_only(settings).await {
+        Ok(backend) => backend.read_statuses(limit).await,
+        Err(error) => Err(StoreError::Unreachable(error.to_string().into())),
     }
 }
 

@@ -112,6 +112,14 @@ impl Location {
         self.into()
     }
 
+    /// Returns whether several instances can use the store.
+    pub(crate) fn is_shared(&self) -> bool {
+        match self {
+            Self::Memory | Self::File(_) => false,
+            Self::Postgres(_) | Self::Redis(_) | Self::Sentinel(_) | Self::Cluster(_) => true,
+        }
+    }
+
     /// Returns what the report calls the store.
     pub(crate) fn name(&self) -> &'static str {
         match self {

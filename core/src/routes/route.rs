@@ -37,7 +37,8 @@ pub struct Route {
     /// The route's `reference` and `stamp`, unless it inherits them.
     pub own_fields: OwnFields,
     /// The route's own table in the file, as compact JSON with sorted members. It has each `${…}`
-    /// without its value or default, and nothing that the route inherits.
+    /// without its value or default, and nothing that the route inherits. Instances compare
+    /// [digests](super::RouteDigests) of this, so its format must never change.
     pub written: Arc<str>,
 }
 

@@ -55,6 +55,25 @@ pub(crate) enum Duplicate {
     Other,
 }
 
+impl Duplicate {
+    /// Reads the text that [`Display`](std::fmt::Display) writes.
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let Some((first, second)) = text.split_once(" -> ") else {
+            return (text == "other").then_some(Self::Other);
+        };
+
+        let first = match first {
+            "running" => FirstOutcome::Running,
+            "unknown" => FirstOutcome::Unknown,
+            status => FirstOutcome::Completed(status.parse().ok()?),
+        };
+        Some(match second {
+            "no response" => Self::Unanswered(first),
+            status => Self::Answered(first, status.parse().ok()?),
+        })
+    }
+}
+
 impl ShadowStats {
     /// Counts a request. `status` is that of the upstream's response, if there was one.
     pub(super) fn add(
@@ -146,6 +165,18 @@ mod tests {
             ("running -> no response".to_owned(), 1),
         ]);
         assert_eq!(BTreeMap::from_iter(pairs), expected_pairs);
+    }
+
+    #[test]
+    fn duplicate_is_read_as_it_is_written() {
+        for text in [
+            "201 -> 409",
+            "running -> 201",
+            "unknown -> no response",
+            "other",
+        ] {
+            assert_eq!(Duplicate::parse(text).unwrap().to_string(), text);
+        }
     }
 
     #[test]

@@ -11,7 +11,10 @@ use oncegate_core::idempotency::{
     record::codec,
 };
 
-use super::{Backend, Change, MarkCopy, NewRow, Part, Row, RowPage, Selection, When, Written};
+use super::{
+    Backend, Change, MarkCopy, NewRow, Part, Row, RowPage, Selection, When, Written,
+    status::{InstanceId, StatusRead},
+};
 use crate::{
     failpoint::{self, Defect, Point, Stage},
     store::{Cursor, Health, IndexProgress, StoreError, checks::suspension::SuspendReason},
@@ -107,6 +110,14 @@ impl Backend for Failpoints {
         new: &[u8],
     ) -> Result<Option<Bytes>, StoreError> {
         self.inner.swap_settings_read_write(expected, new).await
+    }
+
+    async fn write_status(&self, id: &InstanceId, status: Option<&[u8]>) -> Result<(), StoreError> {
+        self.inner.write_status(id, status).await
+    }
+
+    async fn read_statuses(&self, limit: usize) -> StatusRead {
+        self.inner.read_statuses(limit).await
     }
 
     async fn health(&self) -> Result<Health, StoreError> {

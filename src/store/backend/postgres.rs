@@ -21,6 +21,7 @@ mod connect_error;
 mod inspect;
 mod pool;
 mod server;
+mod status;
 mod tls_connector;
 
 use std::{sync::Arc, time::Duration};
@@ -47,7 +48,10 @@ use self::{
     pool::{Params, Pool},
     server::Server,
 };
-use super::{Backend, Change, HEAD_LEN, Part, Row, RowPage, Selection, When, Written};
+use super::{
+    Backend, Change, HEAD_LEN, Part, Row, RowPage, Selection, When, Written,
+    status::{InstanceId, StatusRead},
+};
 use crate::store::{
     Cursor, Health, OpenError, Page, PostgresAddress, Settings, StoreError,
     checks::{
@@ -297,6 +301,14 @@ impl Backend for PostgresBackend {
 
         let stored = first_value(&reply).map(hex::decode).transpose();
         Ok(stored.map_err(|_| unexpected_reply())?.map(Bytes::from))
+    }
+
+    async fn write_status(&self, id: &InstanceId, status: Option<&[u8]>) -> Result<(), StoreError> {
+        status::write(&self.pool, &self.namespace, id, status).await
+    }
+
+    async fn read_statuses(&self, limit: usize) -> StatusRead {
+        status::read(&self.pool, &self.namespace, limit).await
     }
 
     /// Also starts the deletion of expired rows, because a running proxy calls this about once per

@@ -40,6 +40,7 @@ mod router;
 mod scan;
 mod scripts;
 mod setting_warning;
+mod status;
 mod write;
 
 use std::{collections::BTreeSet, sync::Arc};
@@ -58,6 +59,7 @@ use self::{index::Index, monitor::Monitor, record::RecordKey, router::Router};
 use super::{
     Backend, Change, HEAD_LEN, MarkCopy, Part, Row, RowPage, Selection, When, Written,
     listing::{Cursor, IndexProgress},
+    status::{InstanceId, StatusRead},
 };
 use crate::store::{
     Health, Location, OpenError, Settings, StoreError,
@@ -168,6 +170,14 @@ impl Backend for RedisBackend {
 
     async fn remove_mark_copies(&self) -> Result<(), StoreError> {
         self.router.remove_mark_copies().await
+    }
+
+    async fn write_status(&self, id: &InstanceId, status: Option<&[u8]>) -> Result<(), StoreError> {
+        self.router.write_status(id, status).await
+    }
+
+    async fn read_statuses(&self, limit: usize) -> StatusRead {
+        self.router.read_statuses(limit).await
     }
 
     async fn health(&self) -> Result<Health, StoreError> {

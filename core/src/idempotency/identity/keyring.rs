@@ -82,7 +82,7 @@ impl HashKey {
     }
 
     /// Returns the HMAC of `hash`, or `hash` itself if there is no key.
-    pub(super) fn apply(&self, domain: &str, hash: [u8; 32]) -> [u8; 32] {
+    pub(crate) fn apply(&self, domain: &str, hash: [u8; 32]) -> [u8; 32] {
         match &self.0 {
             Some(key) => key.mac.sign(domain, &hash),
             None => hash,
