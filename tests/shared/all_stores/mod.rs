@@ -25,6 +25,7 @@ pub(crate) mod raw_store;
 mod references;
 mod replay;
 mod request_hash;
+mod rollout;
 mod secret_leaks;
 mod shadow;
 mod shutdown;
