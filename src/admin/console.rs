@@ -62,6 +62,11 @@ const FILES: &[StaticFile] = &[
         content: include_str!("console/findings.js"),
     },
     StaticFile {
+        path: "/ui/instances.js",
+        media_type: JAVASCRIPT,
+        content: include_str!("console/instances.js"),
+    },
+    StaticFile {
         path: "/ui/recent.js",
         media_type: JAVASCRIPT,
         content: include_str!("console/recent.js"),

@@ -3,6 +3,7 @@
 import { isReadOnly, request, storePermissions } from "./api.js";
 import { absoluteTime, byId, capitalized, element, routeLabel, sentence, svgElement, withCode } from "./dom.js";
 import { notice, partyBox } from "./findings.js";
+import { instanceList } from "./instances.js";
 import { recentAnswers } from "./recent.js";
 import { storeRoutes } from "./routes.js";
 import { update } from "./update.js";
@@ -21,18 +22,18 @@ export async function refreshOverview() {
     storeRoutes(overview);
     showSummary(report);
     showUnknownCount(report.unknown_records);
-    showInstance(overview);
+    showInstance(overview, report.instances);
     showRoutes(report, overview.configuration.routes);
   } catch (error) {
     failure = `${error.message} The figures below are out of date.`;
-    for (const id of ["parties", "urgent", "recent", "notes"]) show(id, []);
+    for (const id of ["parties", "urgent", "recent", "notes", "instances"]) show(id, []);
   }
 
   show("overview-error", failure ? [new Text(failure)] : []);
   byId("overview-page").classList.toggle("stale", Boolean(failure));
 }
 
-function showSummary({ findings, summary, now }) {
+function showSummary({ findings, summary, instances, now }) {
   const urgent = findings.filter(({ severity }) => severity !== "note");
   const notes = findings.filter((finding) => finding.severity === "note" && !isRouteNote(finding));
   const boxes = summary.parties.map((party) => partyBox(party, urgent));
@@ -42,8 +43,15 @@ function showSummary({ findings, summary, now }) {
 
   show("parties", boxes);
   show("urgent", urgent.map(namedNotice));
-  show("recent", recentAnswers(summary, Date.parse(now)));
   show("notes", notes.map(namedNotice));
+
+  // The predictions cover all instances, and the recent answers only this one.
+  const recent = recentAnswers(summary, Date.parse(now));
+  const predictions = summary.predictions.map(({ route, text }) =>
+    element("p", {}, `Enforcing ${routeLabel(route)} ${text}`),
+  );
+  show("recent", instances.length > 1 ? recent : [...recent, ...predictions]);
+  show("instances", instances.length > 1 ? [...instanceList(instances), ...predictions] : []);
 }
 
 function showUnknownCount(count) {
@@ -51,12 +59,13 @@ function showUnknownCount(count) {
   byId("unknown-badge").hidden = !count;
 }
 
-function showInstance({ version, since, configuration: { store } }) {
+function showInstance({ version, since, configuration: { store } }, instances) {
   const storeDetails = [`Store: ${store.kind}`, store.address, `namespace ${store.namespace}`];
   const details = [`oncegate ${version} at ${location.host}`, ...storeDetails.filter(Boolean)];
 
   show("instance", [new Text(details.join(" · "))]);
-  show("since", [new Text("since this instance started at "), absoluteTime(since)]);
+  if (instances.length > 1) show("since", [new Text("since each instance started")]);
+  else show("since", [new Text("since this instance started at "), absoluteTime(since)]);
 }
 
 function showRoutes({ routes, findings }, configured) {

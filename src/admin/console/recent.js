@@ -30,7 +30,6 @@ export function recentAnswers(summary, now) {
     element("div", { class: "traffic" }, repeats(summary.repeats), chart(summary.chart, now)),
     ...answerList("Other answers", summary.others),
     ...answerList("Not protected", summary.unprotected),
-    ...summary.predictions.map(({ route, text }) => element("p", {}, `Enforcing ${routeLabel(route)} ${text}`)),
   ];
 }
 

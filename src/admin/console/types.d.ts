@@ -28,6 +28,14 @@ interface ConfiguredRoute {
   methods: string[];
 }
 
+/** A member of the report's `instances`. */
+interface LiveInstance {
+  id: string;
+  name: string;
+  text: string;
+  errors: string[];
+}
+
 interface Verdict {
   records: ListedRecord[];
   executed: boolean;

@@ -8,6 +8,7 @@ mod application_servers;
 mod checkout;
 mod clients;
 mod console;
+mod console_instances;
 mod console_safety;
 mod console_verdicts;
 mod cors;

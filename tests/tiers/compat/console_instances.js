@@ -1,0 +1,77 @@
+// The browser side of console_instances.rs.
+
+const assert = require("node:assert/strict");
+const {
+  argument,
+  expectAccessible,
+  expectToFitPhone,
+  open,
+  parties,
+  run,
+  screenshot,
+  signIn,
+  token,
+  urgentFindings,
+  waitForText,
+} = require("./console_helpers.js");
+
+const rows = (page) => page.locator("#instances li");
+
+async function openOverview(browser, count) {
+  const page = await open(browser, { viewport: { width: 1240, height: 1100 } });
+  await signIn(page);
+  await page.getByRole("heading", { name: `${count} instances` }).waitFor();
+  return page;
+}
+
+run({
+  async twoInstances(browser) {
+    const [ownAddress, otherAddress, otherAdmin] = argument.split(" ");
+    const page = await openOverview(browser, 2);
+
+    const [own, other] = await rows(page).allInnerTexts();
+    assert.match(own, new RegExp(` at ${ownAddress}\\s+oncegate \\S+, this instance$`));
+    assert.match(other, new RegExp(` at ${otherAddress}\\s+oncegate \\S+, updated \\d+ s ago\\s+Errors: reload-failed$`));
+
+    // This instance has had no request, so all counts are those of the other.
+    await waitForText(page, "no request had a key");
+    await page.locator("#instances").getByText("Enforcing pay would have refused 2 of 5").waitFor();
+    assert.equal(await page.locator("#routes-title").innerText(), "Routes since each instance started");
+    assert.equal(await page.locator(".total", { hasText: "Would have been executed" }).locator("strong").innerText(), "3");
+
+    // The difference becomes an error after a minute, which a busy machine may take.
+    const findings = await urgentFindings(page);
+    assert.deepEqual(findings.map((text) => text.slice(2)).sort(), ["instances-differ", "other-instance"]);
+    await waitForText(page, new RegExp(`refund enforces on \\S+ at ${otherAddress}, but not on \\S+ at ${ownAddress}`));
+    assert.deepEqual((await parties(page))[1], "oncegate✕");
+    await screenshot(page, "two-instances");
+    await expectAccessible(page);
+    await expectToFitPhone(page);
+
+    const headers = { Authorization: `Bearer ${token}` };
+    assert.equal((await fetch(`http://${otherAdmin}/drain`, { method: "POST", headers })).status, 202);
+    await page.locator("#instances").waitFor({ state: "hidden" });
+    await waitForText(page, "since this instance started");
+    assert.deepEqual(await urgentFindings(page), []);
+  },
+
+  async forgedStatuses(browser) {
+    const page = await openOverview(browser, 31);
+
+    assert.equal(await rows(page).filter({ hasText: argument }).count(), 30);
+    assert.equal(await page.locator("#overview-page :is(img, marquee)").count(), 0);
+    await page.locator("#notes [data-key=status-truncated]", { hasText: "7 routes" }).waitFor();
+    await page.locator("#notes [data-key=status-unreadable]", { hasText: "1 status" }).waitFor();
+
+    const list = page.getByRole("list", { name: "31 instances" });
+    await list.press("End");
+    await page.waitForFunction((node) => node.scrollTop > 0, await list.elementHandle());
+    await screenshot(page, "many-instances");
+    await expectAccessible(page);
+    await expectToFitPhone(page);
+
+    // A list that cannot be refreshed would show instances as live that may be gone.
+    await page.route(/\/report$/, (route) => route.abort());
+    await page.locator("#instances").waitFor({ state: "hidden" });
+  },
+});
