@@ -309,9 +309,12 @@ fn each_current_route_has_one_mode() {
     proxy.reload(&enforcing).unwrap();
     expect_modes(&[("pay", "enforce"), ("_defaults", "enforce")]);
 
-    let catch_all = "name = 'rest'\npath = '/{*rest}'\nmode = 'off'";
-    proxy.reload(&enforcing.route(catch_all)).unwrap();
-    expect_modes(&[("pay", "enforce"), ("rest", "off"), ("_defaults", "off")]);
+    // The alert takes the mode of `_defaults` for that of a missing route.
+    for mode in ["enforce", "off"] {
+        let catch_all = format!("name = 'rest'\npath = '/{{*rest}}'\nmode = '{mode}'");
+        proxy.reload(&enforcing.clone().route(&catch_all)).unwrap();
+        expect_modes(&[("pay", "enforce"), ("rest", mode), ("_defaults", mode)]);
+    }
 }
 
 #[test]
