@@ -14,7 +14,7 @@ use oncegate_core::{
     routes::Routed,
 };
 
-use self::admit::{Admitted, admit, has_enforced_key, is_enforced};
+use self::admit::{Admitted, admit, has_enforced_key, is_enforced, is_rejected_with_key_required};
 use super::{
     ConfigSnapshot, Proxy,
     access_log::AccessLog,
@@ -140,6 +140,7 @@ pub(crate) async fn respond(
     if is_draining && !is_rejected {
         admission = Admission::Reject(Rejection::Draining);
     }
+    let is_retry_safe = has_enforced_key || is_rejected_with_key_required(&context, &admission);
 
     let mut reply = match admission {
         Admission::Reject(rejection) => {
@@ -183,7 +184,7 @@ pub(crate) async fn respond(
     };
 
     // A request that has bypassed the store has no record, so its retry would execute again.
-    if has_enforced_key && reply.status != Some(IdempotencyStatus::Unprotected) {
+    if is_retry_safe && reply.status != Some(IdempotencyStatus::Unprotected) {
         let request = &context.inbound.parts.headers;
         cors::allow_any_origin(&context.config.settings.cors, request, &mut reply.response);
     }

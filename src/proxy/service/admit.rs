@@ -83,6 +83,16 @@ pub(super) fn has_enforced_key(context: &RequestContext, admission: &Admission) 
     }
 }
 
+/// Returns whether a route that enforces `key.required` rejects the request. Its retry is then
+/// protected or rejected too, even if it has no key or its body has not been read.
+pub(super) fn is_rejected_with_key_required(
+    context: &RequestContext,
+    admission: &Admission,
+) -> bool {
+    let route = context.route();
+    matches!(admission, Admission::Reject(_)) && route.is_enforcing() && route.policy.key.required
+}
+
 /// Admits a request. Records its route in `access`, and starts its trace span if it is enforced.
 ///
 /// The result can still be [`Admission::NeedsBody`] in two cases. A shadow route looks for the key

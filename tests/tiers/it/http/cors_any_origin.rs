@@ -76,6 +76,21 @@ fn problem_of_a_request_with_a_key_is_readable() {
     assert_eq!(upstream.executions_total(), 2);
 }
 
+/// Parse's SDK drops a queued save whose refusal it cannot read.
+#[test]
+fn missing_key_is_readable_where_one_is_required() {
+    let upstream = Upstream::payments();
+    let proxy = allowing_any_origin(&upstream)
+        .defaults("key.required = true")
+        .start();
+
+    let response = proxy.send(&from_script(Req::post("/pay").auth("a")));
+
+    response.assert_problem(400, "key-missing", "not-executed");
+    assert_readable(&response);
+    assert_eq!(upstream.executions_total(), 0);
+}
+
 #[test]
 fn problem_is_not_readable_if_a_retry_would_be_unprotected() {
     let upstream = Upstream::start(Script::on_request(lose_response));
@@ -83,7 +98,7 @@ fn problem_is_not_readable_if_a_retry_would_be_unprotected() {
         .route("name = 'off'\npath = '/off'\nmode = 'off'")
         .route("name = 'shadow'\npath = '/shadow'\nmode = 'shadow'")
         .route("name = 'hash'\npath = '/hash'\nmethods = ['POST']\nkey.sources = ['request-hash']")
-        .route("name = 'required'\npath = '/required'\nkey.required = true")
+        .route("name = 'required'\npath = '/required'\nmode = 'shadow'\nkey.required = true")
         .start();
     let with_key = |request: Req| request.auth("a").key("k1");
 
@@ -93,7 +108,7 @@ fn problem_is_not_readable_if_a_retry_would_be_unprotected() {
         (with_key(Req::post("/shadow")), 502),
         (with_key(Req::post("/hash")), 502),
         (with_key(Req::new("DELETE", "/pay")), 502),
-        (Req::post("/required").auth("a"), 400),
+        (Req::post("/required").auth("a"), 502),
     ] {
         let response = proxy.send(&from_script(request));
         assert_eq!(response.status, status);
