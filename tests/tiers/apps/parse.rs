@@ -353,7 +353,7 @@ fn prevented_duplicates() -> Vec<Difference> {
         },
         Difference {
             scenario: "lost response",
-            proxied: json!(["paid by alice", "paid by alice"]),
+            proxied: json!("paid by alice"),
             reason: "the SDK retries the 502, and the probe finds the payment",
         },
         Difference {
@@ -365,6 +365,16 @@ fn prevented_duplicates() -> Vec<Difference> {
             scenario: "queued save whose response was lost",
             proxied: json!({ "queued": 1, "payments": 1 }),
             reason: "the SDK queues the save until the probe has found it",
+        },
+        Difference {
+            scenario: "payments without a key",
+            proxied: json!([100, 100]),
+            reason: "they are refused, because the SDK would repeat them after a 502",
+        },
+        Difference {
+            scenario: "queued save without idempotencyKey whose response was lost",
+            proxied: json!({ "withoutKey": { "queued": 1, "payments": 0 }, "payments": 1 }),
+            reason: "it stays queued until it has the key, because each attempt has a new header",
         },
         Difference {
             scenario: "store outage",
@@ -392,11 +402,6 @@ fn limits() -> Vec<Difference> {
             proxied: json!(2),
             reason: "the SDK retries a 502, but not a closed connection",
         },
-        Difference {
-            scenario: "queued save without idempotencyKey whose response was lost",
-            proxied: json!(2),
-            reason: "the SDK queues the save after a 502, and resends it with a new header",
-        },
     ]
 }
 
@@ -420,11 +425,12 @@ fn application_sees_the_same_as_without_oncegate() {
     );
     assert_eq!(
         direct_amounts,
-        "1 2 3 4 5 5 6 6 7 7 8 8 9 9 10 10 11 11 12 12 13 14 15 16 17 20 22 22 23 24 31 32 33 34 35"
+        "1 2 3 4 5 5 6 6 7 7 8 8 9 9 10 10 11 11 12 12 13 14 15 16 17 18 18 20 22 22 23 24 25 \
+         31 32 33 34 35"
     );
     assert_eq!(
         network.amounts(),
-        "1 2 3 4 5 6 7 8 9 10 11 12 13 15 16 17 20 22 22 24 24 31 33 34 35 35"
+        "1 2 3 4 5 6 7 8 9 10 11 12 13 15 16 17 20 22 22 24 24 25 31 33 34 35"
     );
 }
 
@@ -440,20 +446,21 @@ fn first_lines_exclude_the_calls_that_pay_twice() {
 }
 
 #[test]
-fn page_on_another_origin_retries_and_queues_only_a_request_with_a_key() {
+fn page_on_another_origin_retries_and_queues_only_a_protected_call() {
     let mut network = Network::start();
 
     let address = network.proxy.address().clone();
     let seen = network.run("page.js", &address);
 
-    // The SDK retries a 502 that it can read, which would repeat the payment without a key.
+    // The SDK retries a 502 that it can read, which would repeat the unprotected function.
     assert_eq!(
         seen,
         json!({
             "fetch": "502 unknown urn:oncegate:problem:outcome-unknown",
             "keyInBody": "paid by alice",
-            "keyInHeader": "paid by alice",
-            "withoutKey": "Failed to fetch",
+            "unprotected": "Failed to fetch",
+            "keyInHeader": 100,
+            "queuedWithoutKey": [1, 1],
             "API outage": { "code": 100, "queued": 1, "left": 0 },
             "store outage": { "code": 100, "queued": 1, "left": 0 },
         })

@@ -147,9 +147,21 @@ const protectedCalls = {
 
   async "lost response"() {
     await ask("lose 15");
-    const withKey = await code(pay(15));
+    return code(pay(15));
+  },
+
+  async "lost response of a function with only the header"() {
     await ask("lose 16");
-    return [withKey, await code(pay(16, { idempotencyKey: undefined }))];
+    await code(charge(16, { idempotencyKey: undefined }));
+    return count(16);
+  },
+
+  async "payments without a key"() {
+    Parse.idempotency = false;
+    const calls = [pay, charge].map((call) => code(call(18, { idempotencyKey: undefined }).then(() => "paid")));
+    const seen = await Promise.all(calls);
+    Parse.idempotency = true;
+    return seen;
   },
 
   async "lost response of a batch"() {
@@ -221,6 +233,12 @@ const otherCalls = {
     await code(Parse.Cloud.run("unlistedCharge", fields(24)));
     return count(24);
   },
+
+  async "lost response of a function in idempotencyOptions"() {
+    await ask("lose 25");
+    await code(Parse.Cloud.run("guardedCharge", fields(25)));
+    return count(25);
+  },
 };
 
 const outages = {
@@ -282,9 +300,14 @@ const outages = {
   async "queued save without idempotencyKey whose response was lost"() {
     await ask("lose 35");
     await withoutRetries(() => enqueue(payment(35, { idempotencyKey: undefined })));
+    await Parse.EventuallyQueue.sendQueue();
+    const queue = await Parse.EventuallyQueue.getQueue();
+    const withoutKey = { queued: queue.length, payments: await count(35) };
 
+    // A new version of the application repairs what its predecessor has queued.
+    await Parse.EventuallyQueue.setQueue(queue.map((save) => ({ ...save, object: fields(35) })));
     await drainQueue();
-    return count(35);
+    return { withoutKey, payments: await count(35) };
   },
 };
 

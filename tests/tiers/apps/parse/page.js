@@ -29,13 +29,22 @@ async function pay({ url, appId, javascriptKey }) {
   await ask("lose 2");
   seen.keyInBody = await save({ idempotencyKey: "order-2", amount: 2 }).catch((error) => error.message);
   await ask("lose 3");
-  seen.withoutKey = await save({ amount: 3 }).catch((error) => error.message);
+  seen.unprotected = await Parse.Cloud.run("unlistedCharge", { amount: 3 }).catch((error) => error.message);
 
   Parse.idempotency = true;
   await ask("lose 4");
-  seen.keyInHeader = await save({ amount: 4 }).catch((error) => error.message);
+  seen.keyInHeader = await Parse.Cloud.run("charge", { amount: 4 }).catch((error) => error.code);
 
-  Parse.idempotency = false;
+  seen.queuedWithoutKey = [];
+  for (const hasHeader of [true, false]) {
+    Parse.idempotency = hasHeader;
+    await new Parse.Object("Payment", { amount: 7 }).saveEventually();
+    Parse.EventuallyQueue.stopPoll();
+    await Parse.EventuallyQueue.sendQueue();
+    seen.queuedWithoutKey.push(await Parse.EventuallyQueue.length());
+    await Parse.EventuallyQueue.clear();
+  }
+
   for (const [server, amount] of Object.entries({ API: 5, store: 6 })) {
     const payment = () => new Parse.Object("Payment", { idempotencyKey: `order-${amount}`, amount });
 

@@ -56,6 +56,7 @@ function cloud(Parse) {
   };
   Parse.Cloud.define("charge", charge, { requireUser: true });
   Parse.Cloud.define("unlistedCharge", charge, { requireUser: true });
+  Parse.Cloud.define("guardedCharge", charge, { requireUser: true });
 
   Parse.Cloud.define("paymentStatus", async ({ params: { idempotencyKey } }) => {
     const query = new Parse.Query("Payment").equalTo("idempotencyKey", idempotencyKey);
@@ -88,6 +89,7 @@ ParseServer.startApp({
   serverURL: `http://127.0.0.1:${port}/parse`,
   schema: { definitions: [payment, order] },
   cloud,
+  idempotencyOptions: { paths: ["functions/guardedCharge"] },
   filesAdapter: filesAdapter(),
   silent: true,
 });
