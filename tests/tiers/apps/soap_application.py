@@ -44,7 +44,7 @@ seen["read"] = [before, read()]
 seen["key in capitals"] = transfer(alice, "capitals", new_key().upper())
 
 key = new_key()
-seen["decline"] = [transfer(alice, "decline", key, amount) for amount in [20_000, 1050]]
+seen["decline"] = [transfer(alice, "decline", key, amount) for amount in [20_000, "ten", 1050]]
 
 key = new_key()
 passwords = ["wrong", "expired", "alice"]

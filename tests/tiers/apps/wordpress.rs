@@ -214,10 +214,13 @@ fn clients_own_retry_after_a_lost_response_gets_the_post() {
 fn failure_after_a_change_waits_for_an_operator() {
     let failing_plugin = json!({ "post_title": "Plugin fails" });
     let missing_category = json!({ "post_title": "News", "terms": { "category": [99] } });
+    let forbidden_category =
+        json!({ "post_title": "News", "terms_names": { "category": ["New"] } });
 
     for (content, failure, saved_title) in [
         (failing_plugin, "status 500 unknown", "Plugin fails"),
         (missing_category, "fault 403", "Auto Draft"),
+        (forbidden_category, "fault 401", "Auto Draft"),
     ] {
         let blog = Blog::start();
         let proxy = blog.start_proxy();

@@ -39,7 +39,13 @@ seen["success"] = post(ALICE, "success", new_key())
 seen["read"] = [before, read()]
 seen["key in capitals"] = call("metaWeblog.newPost", ALICE, new_key().upper(), {"title": "capitals"})
 
-seen["decline"] = [post(ALICE, "decline", new_key(), post_type="page"), post(ALICE, "decline", new_key())]
+key = new_key()
+seen["decline"] = [
+    post(ALICE, "decline", key, post_type="page"),
+    post(ALICE, "decline", key, post_author=1),
+    call("metaWeblog.newPost", ALICE, key, {"title": "decline", "post_type": "page"}),
+    post(ALICE, "decline", key),
+]
 
 key = new_key()
 seen["expired credential"] = [post(("alice", password), "renewed", key) for password in ["old", "", "alice-secret"]]
