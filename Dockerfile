@@ -2,7 +2,10 @@
 #
 #   docker build -t oncegate .
 #   docker run --name oncegate -p 8080:8080 -p 127.0.0.1:9180:9180 -e ONCEGATE_UPSTREAM=http://api:9000 \
-#       -v oncegate:/var/lib/oncegate -e ONCEGATE_STORE=file:/var/lib/oncegate/oncegate.db oncegate
+#       -v oncegate:/var/lib/oncegate -e ONCEGATE_STORE=file:/var/lib/oncegate/oncegate.db \
+#       --env-file ~/oncegate.env oncegate
+#
+# docker/README.md shows how to generate oncegate.env, which has the store's two keys.
 #
 # `oncegate --help` lists the environment variables. For routes and other settings, also mount a directory that contains
 # your oncegate.toml at /etc/oncegate.

@@ -30,6 +30,24 @@ start_embedded() {
     wait_for_proxy
 }
 
+# Writes $folder/oncegate.env as printed. Repeating that command must not replace the keys.
+generate_keys() {
+    local keys
+    rm -f -- "$folder/oncegate.env"
+    HOME=$folder quietly run_printed "$containers_page" ONCEGATE_HASH_KEY=
+    keys=$(<"$folder/oncegate.env")
+
+    HOME=$folder run_printed "$containers_page" ONCEGATE_HASH_KEY= 2>/dev/null || true
+    expect "the keys after a second run" "$keys" "$(<"$folder/oncegate.env")"
+    expect "the mode of the keys" 600 "$(stat -c %a "$folder/oncegate.env")"
+}
+
+# expect_keys CONTAINER
+expect_keys() {
+    expect "the store's keys in $1" 2 \
+        "$(field '{{join .Config.Env "\n"}}' "$1" | grep -cE '^ONCEGATE_(ENCRYPTION|HASH)_KEY=.{44}$')"
+}
+
 api_on_the_host() {
     # The API's port is published on the host, but nothing listens behind it yet.
     quietly docker run --detach --name api --publish 9000:9000 "${api_options[@]}" "$(name_of python)" sleep infinity
@@ -45,8 +63,10 @@ api_on_the_host() {
 
     # On a busy machine, the API can take longer to start than the default wait.
     echo 'upstream.try_duration = "45s"' | install -D -m 644 /dev/stdin "$folder/wait/oncegate.toml"
-    start_printed http://host.docker.internal --detach --volume "$folder/wait:/etc/oncegate:ro"
+    generate_keys
+    HOME=$folder start_printed http://host.docker.internal --detach --volume "$folder/wait:/etc/oncegate:ro"
     wait_until 60 "the proxy with a health check is ready" get "$admin/readyz"
+    expect_keys oncegate
 
     start_payment checked '{"amount": 2}'
     wait_until 20 "the payment waits" prints 1 metric oncegate_waiters
@@ -152,7 +172,8 @@ routes_file() {
 # start_on_platform STORE
 start_on_platform() {
     quietly docker run --detach --name platform --network backend --publish 8080:10000 --publish 9180:9180 \
-        --env PORT=10000 --env ONCEGATE_UPSTREAM=http://api:9000 --env "ONCEGATE_STORE=$1" platform
+        --env PORT=10000 --env ONCEGATE_UPSTREAM=http://api:9000 --env "ONCEGATE_STORE=$1" \
+        --env-file "$folder/oncegate.env" platform
     wait_until 60 "the public port answers" api_serves
 }
 
@@ -161,6 +182,7 @@ hosting_platform() {
     printed "$containers_page" '{PORT}' | install -D -m 600 /dev/stdin "$context/oncegate.toml"
     printed "$containers_page" 'FROM oncegate' >"$context/Dockerfile"
     quietly build -t platform "$context"
+    generate_keys
     start_backend
 
     start_on_platform redis://redis:1/2

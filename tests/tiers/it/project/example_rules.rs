@@ -161,3 +161,18 @@ fn compose_files_that_reuse_the_demos_file_add_both_keys() {
         }
     }
 }
+
+#[test]
+fn docker_run_commands_that_name_a_store_pass_the_keys() {
+    for path in ["Dockerfile", "docker/README.md"] {
+        let text = read_repo_file(path).replace("\\\n", "");
+        let has_store =
+            |line: &&str| line.contains("docker run") && line.contains("ONCEGATE_STORE");
+        let commands = Vec::from_iter(text.lines().filter(has_store));
+
+        assert!(!commands.is_empty(), "{path}");
+        for command in commands {
+            assert!(command.contains("--env-file ~/oncegate.env"), "{command}");
+        }
+    }
+}
