@@ -436,6 +436,68 @@ fn token_that_is_refused_before_any_resolver_can_be_renewed_on_every_route() {
     }
 }
 
+/// Returns calls whose only mutation is the transfer, with `fields` in its selection.
+fn single_transfers(fields: &str) -> Vec<Value> {
+    let query = TRANSFER.replace("{ id", &format!("{{ {fields}"));
+    let variants = [
+        query.replace("Transfer($", "Transfer ($"),
+        query.replace("{ create", "{ __typename create"),
+        query.replace("{ create", "{ # Pays.\n create"),
+        query.replace("{ create", "{ paid: create"),
+        TRANSFER
+            .replace("{ create", "{ paid: create")
+            .replace("{ id", "{ ...F")
+            + &format!(" fragment F on Payload {{ {fields} }}"),
+        query
+            .replace("($input: Details!)", "")
+            .replace("$input", "{ amount: 5 }"),
+    ];
+
+    let mut calls = Vec::from_iter(variants.iter().map(|query| plain(query)));
+    let renamed = plain(&query.replace("$input", "$data"));
+    calls.push(with(
+        &renamed,
+        "variables",
+        json!({ "data": { "amount": 5 } }),
+    ));
+    calls.extend([plain(&query), without(&plain(&query), "operationName")]);
+    calls
+}
+
+#[test]
+fn token_that_the_transfers_resolver_refuses_can_be_renewed_in_any_spelling() {
+    let deployment = Deployment::start();
+
+    for call in single_transfers("id") {
+        let name = call.to_string();
+        let send = |token| deployment.proxy.send(&post(token, &name, &call));
+
+        send("expired").assert_released(200);
+        send("alice").assert_executed(200);
+        send("alice").assert_replayed(200);
+        assert_eq!(deployment.rows(&name).len(), 1, "{name}");
+    }
+}
+
+#[test]
+fn nested_field_that_sets_401_does_not_repeat_a_transfer() {
+    let deployment = Deployment::start();
+    let query = TRANSFER.replace("{ id", "{ account");
+
+    let mut calls = single_transfers("account");
+    calls.extend([persisted(&query), json!([plain(&query)])]);
+
+    for call in calls {
+        let name = call.to_string();
+        let send = |token| deployment.proxy.send(&post(token, &name, &call));
+
+        send("alice").assert_marked(401, "unknown");
+        send("alice");
+        send("alice.renewed");
+        assert_eq!(deployment.rows(&name).len(), 1, "{name}");
+    }
+}
+
 #[test]
 fn refusal_of_a_later_mutation_does_not_repeat_a_transfer() {
     const PAY: &str = "createTransfer(input: $input) { id }";

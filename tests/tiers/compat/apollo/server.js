@@ -51,6 +51,10 @@ function receipt({ id }) {
   return "sent";
 }
 
+function account() {
+  throw unauthenticated({ http: { status: 401 } });
+}
+
 function sendReceipt() {
   throw unauthenticated();
 }
@@ -103,7 +107,7 @@ async function main() {
     resolvers: {
       Query: { balance, transfers, me: (_parent, _arguments, context) => ({ id: userOf(context) }) },
       Mutation: { createTransfer, sendReceipt, subscribe: (_parent, { email }) => email.includes("@") },
-      Payload: { receipt },
+      Payload: { receipt, account },
     },
     allowBatchedHttpRequests: true,
     persistedQueries: {
