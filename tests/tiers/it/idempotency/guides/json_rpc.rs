@@ -13,6 +13,7 @@ use crate::support::{
     upstream::{Script, Upstream},
 };
 
+const KEY: &str = "8e03978e-40d5-43dd-bc93-6894a57f9324";
 const JSON: [(&str, &str); 1] = [("Content-Type", "application/json")];
 
 /// The example file in front of an API and its lookup service.
@@ -72,7 +73,7 @@ fn result(id: impl Into<Value>) -> Value {
 }
 
 fn post(body: &Value) -> Req {
-    Req::post("/rpc").auth("a").key("k").body(body.to_string())
+    Req::post("/rpc").auth("a").key(KEY).body(body.to_string())
 }
 
 #[test]
@@ -85,7 +86,7 @@ fn retry_with_a_new_id_gets_the_result() {
 
     let retry = proxy.send(&post(&call("transfer.create", 2)));
     assert_eq!(retry.assert_replayed(200).json(), result(2));
-    assert_eq!(deployment.api.executions("k"), 1);
+    assert_eq!(deployment.api.executions(KEY), 1);
 }
 
 #[test]
@@ -97,7 +98,7 @@ fn other_method_passes_through_with_a_key_and_no_user() {
         let login = login.header("X-Reply", &result(id).to_string());
         deployment.proxy.send(&login).assert_unmarked(200);
     }
-    assert_eq!(deployment.api.executions("k"), 2);
+    assert_eq!(deployment.api.executions(KEY), 2);
 }
 
 #[test]
@@ -110,7 +111,24 @@ fn lost_response_is_recovered_with_the_id_of_the_retry() {
 
     let retry = proxy.send(&post(&call("transfer.create", 2)));
     assert_eq!(retry.assert_replayed(200).json(), result(2));
-    assert_eq!(deployment.api.executions("k"), 1);
+    assert_eq!(deployment.api.executions(KEY), 1);
+}
+
+#[test]
+fn retry_with_a_renewed_token_does_not_pay_again() {
+    let transfer = call("transfer.create", 1);
+
+    for body in [json!([transfer]), transfer] {
+        let deployment = Deployment::start();
+        let proxy = &deployment.proxy;
+
+        let first = proxy.send(&post(&body));
+        first.assert_problem(502, "outcome-unknown", "unknown");
+
+        let retry = proxy.send(&post(&body).without("Authorization").auth("renewed"));
+        assert_eq!(retry.problem_type(), "caller-changed");
+        assert_eq!(deployment.api.executions(KEY), 1);
+    }
 }
 
 #[test]
@@ -125,7 +143,7 @@ fn invalid_params_after_a_commit_do_not_release_the_key() {
 
     let retry = proxy.send(&post(&call("transfer.create", 2)));
     assert_eq!(retry.assert_replayed(200).json(), result(2));
-    assert_eq!(deployment.api.executions("k"), 1);
+    assert_eq!(deployment.api.executions(KEY), 1);
 }
 
 #[test]
@@ -161,7 +179,7 @@ fn batch_is_one_operation_and_must_keep_its_ids() {
 
     let renumbered = proxy.send(&post(&calls(3)));
     renumbered.assert_problem(422, "key-reused", "mismatch");
-    assert_eq!(deployment.api.executions("k"), 1);
+    assert_eq!(deployment.api.executions(KEY), 1);
 }
 
 #[test]

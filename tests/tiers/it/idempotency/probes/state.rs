@@ -268,10 +268,12 @@ fn check_accepts_the_409_of_a_lookup_service_only_if_the_control_passes() {
 
 #[test]
 fn printed_probe_by_key_replays_only_a_paid_payment() {
+    const KEY: &str = "8e03978e-40d5-43dd-bc93-6894a57f9324";
+
     let list = |status: &'static str| {
         by_method(lose_response, move |exchange| {
-            let is_found = exchange.request.target == "/payments?key=k";
-            let rows = Vec::from_iter(is_found.then(|| json!({ "key": "k", "status": status })));
+            let is_found = exchange.request.target == format!("/payments?key={KEY}");
+            let rows = Vec::from_iter(is_found.then(|| json!({ "key": KEY, "status": status })));
             exchange.respond(200, &[], json!({ "payments": rows }).to_string().as_bytes());
         })
     };
@@ -280,11 +282,14 @@ fn printed_probe_by_key_replays_only_a_paid_payment() {
     let proxy = Proxy::with_printed_file(&api.url(), &file);
 
     proxy
-        .send(&Req::pay("k"))
+        .send(&Req::pay(KEY))
         .assert_problem(502, "outcome-unknown", "unknown");
-    expect_held(&proxy, &Req::pay("k"));
+    expect_held(&proxy, &Req::pay(KEY));
+
+    let renewed = Req::pay(KEY).without("Authorization").auth("renewed");
+    assert_eq!(proxy.send(&renewed).problem_type(), "caller-changed");
 
     api.set_script(list("paid"));
-    proxy.send(&Req::pay("k")).assert_replayed(200);
-    assert_eq!(api.executions("k"), 1);
+    proxy.send(&Req::pay(KEY)).assert_replayed(200);
+    assert_eq!(api.executions(KEY), 1);
 }
