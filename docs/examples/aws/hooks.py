@@ -6,6 +6,7 @@
 
 Leave `endpoint_url` as it is, because the signature must cover the host name of AWS. Without `proxies={}`, botocore
 sends the request unencrypted to HTTP_PROXY, whatever NO_PROXY says. Send reads through a client without these hooks.
+The hooks do not work with aiobotocore, whose calls run after `with_key` has returned.
 """
 
 from contextvars import ContextVar

@@ -260,3 +260,25 @@ fn throttled_call_is_sent_again_with_the_aws_route() {
     assert_eq!([attempt(), attempt()], ["sms_1"; 2]);
     assert_eq!(vendor.api.executions_total(), 1);
 }
+
+#[test]
+fn aws_denial_is_sent_again_and_a_replayed_error_keeps_its_code() {
+    let vendor = Vendor::start();
+    let proxy = vendor.oncegate(&read_repo_file(AWS_EXAMPLE));
+    let (vendor_url, hook) = (vendor.api.https_url(), example_hook(&proxy));
+    let attempt = || job(["botocore", &vendor_url, &hook, "k"]);
+
+    vendor.api.set_script(Script::on_request(|exchange| {
+        exchange.respond(400, &[], br#"{"__type": "AccessDeniedException"}"#);
+    }));
+    assert_eq!(attempt(), "AccessDeniedException");
+
+    // botocore prefers this header, in which SQS sends an error's older name.
+    vendor.api.set_script(Script::on_request(|exchange| {
+        exchange.execute();
+        let older_name = [("x-amzn-query-error", "NonExistentQueue;Sender")];
+        exchange.respond(400, &older_name, br#"{"__type": "QueueDoesNotExist"}"#);
+    }));
+    assert_eq!([attempt(), attempt()], ["NonExistentQueue"; 2]);
+    assert_eq!(vendor.api.executions_total(), 1);
+}
