@@ -16,6 +16,7 @@ pub(crate) mod document;
 mod evidence;
 mod findings;
 mod instances;
+mod reporter;
 mod route;
 mod status;
 mod summary;
@@ -23,31 +24,23 @@ mod traffic;
 mod untrusted_proxy;
 mod wording;
 
-use std::{cmp::Reverse, collections::HashMap, sync::Arc, time::Duration};
+use std::collections::HashMap;
 
 use oncegate_core::{
-    idempotency::{WallMillis, policy::Mode, record::codec},
-    routes::{Route, RouteDigests},
+    idempotency::{WallMillis, policy::Mode},
+    routes::Route,
 };
-use parking_lot::Mutex;
-use tokio::time::Instant;
 
 pub(crate) use self::{
     checks::{Checks, FailedCheck},
     document::Report,
     instances::{Instances, name_list},
+    reporter::Reporter,
 };
-use self::{
-    counts::Counts,
-    findings::Finding,
-    status::{RouteStatus, Status, word},
-    traffic::Traffic,
-};
+use self::{counts::Counts, status::Status, traffic::Traffic};
 use crate::{
     answer::Answer,
-    proxy::{ConfigSnapshot, Proxy, random::random_bytes},
-    runtime::shutdown::Phase,
-    store::backend::status::{InstanceId, StatusRead},
+    proxy::{ConfigSnapshot, Proxy},
     telemetry::{metrics::Sample, timestamp},
 };
 
@@ -97,110 +90,6 @@ impl<'a> Instance<'a> {
             total.get_or_insert_default().add_all(&own);
         }
         total
-    }
-}
-
-/// Makes the reports and the statuses of one instance.
-pub(crate) struct Reporter {
-    proxy: Arc<Proxy>,
-    pub(crate) id: InstanceId,
-    host: String,
-    address: String,
-    /// The digest of the enforcing routes, and since when it has had that value.
-    enforcing: Mutex<(String, Instant)>,
-}
-
-impl Reporter {
-    /// `address` is the one on which `proxy` listens.
-    pub(crate) fn new(proxy: Arc<Proxy>, address: &str) -> Arc<Self> {
-        let host = word(&rustix::system::uname().nodename().to_string_lossy());
-        Arc::new(Self {
-            proxy,
-            id: random_bytes(),
-            host: if host.is_empty() { "?".into() } else { host },
-            address: word(address),
-            enforcing: Mutex::new((String::new(), Instant::now())),
-        })
-    }
-
-    /// Decodes the `stored` statuses, except for this instance's.
-    pub(crate) fn others(&self, stored: StatusRead) -> Instances {
-        let (mut instances, id) = (Instances::decode(stored), hex::encode(self.id));
-        instances.statuses.retain(|status| status.id != id);
-        instances
-    }
-
-    pub(crate) fn digests(&self) -> RouteDigests {
-        let config = self.proxy.config.load();
-        config.routes.digests(&self.proxy.hash_key)
-    }
-
-    pub(crate) fn report(&self, checks: Checks, others: &Instances) -> Report {
-        let (proxy, config) = (&*self.proxy, self.proxy.config.load());
-        let instance = Instance::new(proxy, &config, checks, &others.statuses);
-
-        let own_findings = instance.findings();
-        let routes = instance.route_reports(&own_findings);
-        let status = self.status(&config, &own_findings);
-
-        let mut findings = Vec::from_iter(own_findings.iter().map(|one| one.report(instance.now)));
-        findings.extend(others.findings(&status));
-        findings.sort_by_key(|finding| Reverse(finding.severity));
-
-        Report {
-            since: timestamp::rfc3339(proxy.metrics.started_at),
-            now: timestamp::rfc3339(instance.now),
-            findings,
-            summary: instance.summary(&own_findings, &routes),
-            instances: others.list(&status),
-            store_id: proxy.store.id(),
-            unknown_records: instance.checks.unknown_records,
-            routes,
-            unmatched: proxy.observations.busiest_unmatched(),
-        }
-    }
-
-    pub(crate) fn encoded_status(&self, checks: Checks) -> Vec<u8> {
-        let config = self.proxy.config.load_full();
-        let instance = Instance::new(&self.proxy, &config, checks, &[]);
-        self.status(&config, &instance.findings()).encode()
-    }
-
-    fn status(&self, config: &ConfigSnapshot, findings: &[Finding<'_>]) -> Status {
-        let table = &config.routes;
-        let (digests, default_mode) = (table.digests(&self.proxy.hash_key), table.default_mode());
-
-        let routes = table.all().map(|route| {
-            let mode = compared_mode(route, default_mode);
-            let counts = Counts::read(config, route);
-            (route.name.to_string(), RouteStatus { mode, counts })
-        });
-        let errors = findings.iter().filter(|finding| finding.fails_check());
-        let commit = option_env!("ONCEGATE_COMMIT").map_or_default(|commit| format!("+{commit}"));
-
-        Status {
-            id: hex::encode(self.id),
-            host: self.host.clone(),
-            address: self.address.clone(),
-            build: word(&format!("{}{commit}", env!("CARGO_PKG_VERSION"))),
-            draining: self.proxy.shutdown.phase() > Phase::Running,
-            mode_age_ms: codec::millis(self.mode_age(&digests)),
-            errors: errors.map(|finding| finding.name().to_owned()).collect(),
-            digests,
-            default_mode,
-            omitted_routes: 0,
-            routes: routes.collect(),
-            age: Duration::ZERO,
-        }
-    }
-
-    /// Returns how long the same routes have enforced. Each reload calls this, through its status.
-    fn mode_age(&self, digests: &RouteDigests) -> Duration {
-        let (digest, since) = &mut *self.enforcing.lock();
-        if *digest != digests.enforcing_digest {
-            (*digest, *since) = (digests.enforcing_digest.clone(), Instant::now());
-        }
-        since.elapsed()
     }
 }
 
