@@ -182,6 +182,8 @@ fn differing_modes(serving: &[&Status]) -> Option<FindingReport> {
                 .filter(|one| one.enforces(route) == Some(enforces));
             name_list(side.map(|one| one.name())).unwrap_or_default()
         });
+        // A forged name must not end its quotation, and then read like oncegate's own advice.
+        let route = route.replace('`', "'");
         format!("`{route}` enforces on {enforcing}, but not on {rest}")
     }));
     if routes.is_empty() {
@@ -346,6 +348,18 @@ mod tests {
 
         assert_eq!(kinds(&enforcing), ["other-routes"]);
         assert_eq!(shadowing[0].routes, ["pay"]);
+    }
+
+    #[test]
+    fn name_of_a_route_stays_quoted() {
+        let routes = json!({"pay": {"mode": "enforce"}, "x`; run `y": {"mode": "enforce"}});
+
+        let findings = findings(
+            json!({}),
+            [json!({"routes": routes, "enforcing_digest": ""})],
+        );
+
+        assert!(findings[0].details[0].starts_with("`x'; run 'y` enforces on"));
     }
 
     #[test]
