@@ -108,15 +108,21 @@ async fn check_instances(settings: &Settings) -> Vec<Finding> {
         });
     }
 
-    let routes = settings.routes.digests(&settings.store.hash_key);
+    // With one instance, other routes only mean that the file is being checked before a reload.
     let count = instances.serving_count();
-    if let Some(names) = name_list(instances.without_routes(&routes)) {
-        let message = format!("other routes than this file's run on {names}");
-        let remedy = "give every instance the same file, and reload it";
-        findings.push(Finding::warning(check, message, remedy));
-    } else if count > 1 {
-        let message = format!("{count} running, with the routes of this file");
-        findings.push(Finding::ok(check, message));
+    if count > 1 {
+        let routes = settings.routes.digests(&settings.store.hash_key);
+        findings.push(match name_list(instances.without_routes(&routes)) {
+            Some(names) => Finding::warning(
+                check,
+                format!("other routes than this file's run on {names}"),
+                "give every instance the same file, and reload it",
+            ),
+            None => Finding::ok(
+                check,
+                format!("{count} running, with the routes of this file"),
+            ),
+        });
     }
 
     findings.extend(instances.gap.map(|gap| Finding::warning(check, gap, "")));

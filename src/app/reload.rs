@@ -58,7 +58,7 @@ impl App {
         let status = self.status.clone();
         tokio::spawn(async move {
             if let Some(status) = &status {
-                status.write(Vec::new()).await;
+                status.update().await;
             }
             if let Some(request) = request {
                 if let (Some(status), Ok(reloaded)) = (&status, &mut reply) {

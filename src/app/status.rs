@@ -49,22 +49,23 @@ impl StatusWriter {
     }
 
     async fn run(self: Arc<Self>, shutdown: Shutdown) {
-        let mut failed = Vec::new();
+        // An instance that is still getting ready must not fail the `--check` of the others.
+        self.write(Vec::new()).await;
+
         let mut is_draining = false;
         loop {
-            // Only the periodic writes have the checks of readiness. An instance that is still
-            // getting ready must not fail the `--check` of the others.
-            self.write(failed).await;
-
-            failed = tokio::select! {
-                () = sleep(INTERVAL) => self.admin.failed_checks().await,
-                () = shutdown.reached(Phase::NotReady), if !is_draining => {
-                    is_draining = true;
-                    Vec::new()
-                }
+            tokio::select! {
+                () = sleep(INTERVAL) => {}
+                () = shutdown.reached(Phase::NotReady), if !is_draining => is_draining = true,
                 () = self.stop.cancelled() => return,
-            };
+            }
+            self.update().await;
         }
+    }
+
+    /// Writes the status with the current results of the readiness checks.
+    pub(super) async fn update(&self) {
+        self.write(self.admin.failed_checks().await).await;
     }
 
     /// Adds the instances that lack this one's routes to `reloaded`.
@@ -76,8 +77,7 @@ impl StatusWriter {
         reloaded.warnings.extend(others.gap);
     }
 
-    /// Writes the status, with the `failed` checks of readiness among its errors.
-    pub(super) async fn write(&self, failed: Vec<FailedCheck>) {
+    async fn write(&self, failed: Vec<FailedCheck>) {
         let mut failures = self.failures.lock().await;
         if self.stop.is_cancelled() {
             return;

@@ -68,7 +68,14 @@ impl Router {
 
         let mut newest = cmd("ZRANGE");
         newest.arg(&index).arg(0).arg(limit - 1).arg("REV");
-        let ids: Vec<Vec<u8>> = sender.command(newest).await?;
+        let ids: Vec<Vec<u8>> = match sender.command(newest).await {
+            // That error's own message would blame a record.
+            Err(StoreError::Corrupt(_)) => {
+                let text = format!("the Redis key {index} is not a sorted set; delete it");
+                return Err(StoreError::Refused(text.as_str().into()));
+            }
+            reply => reply?,
+        };
 
         let mut statuses = Vec::new();
         for batch in ids.chunks(BATCH_SIZE) {
