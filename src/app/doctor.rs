@@ -92,6 +92,8 @@ pub(crate) async fn run_checks(settings: &Settings) -> CheckResults {
 }
 
 /// Compares the live instances with each other, and with the routes in `settings`.
+///
+/// Nothing here is an error, or `oncegate doctor && oncegate reload` could not end a difference.
 async fn check_instances(settings: &Settings) -> Vec<Finding> {
     let check = "instances";
     let stored = open::read_statuses(&settings.store, Instances::READ_LIMIT).await;
@@ -101,11 +103,7 @@ async fn check_instances(settings: &Settings) -> Vec<Finding> {
     if let Some(found) = instances.disagreement() {
         let message = format!("{} ({})", found.title, found.details.join("; "));
         let remedy = found.remedy.unwrap_or_default();
-        findings.push(if found.fails_check {
-            Finding::error(check, message, remedy)
-        } else {
-            Finding::warning(check, message, remedy)
-        });
+        findings.push(Finding::warning(check, message, remedy));
     }
 
     // With one instance, other routes only mean that the file is being checked before a reload.
