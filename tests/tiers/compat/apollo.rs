@@ -491,7 +491,13 @@ fn nested_field_that_sets_401_does_not_repeat_a_transfer() {
         let name = call.to_string();
         let send = |token| deployment.proxy.send(&post(token, &name, &call));
 
-        send("alice").assert_marked(401, "unknown");
+        // No condition can read the response to a batch, so that one is stored.
+        let outcome = if call.is_array() {
+            "executed"
+        } else {
+            "unknown"
+        };
+        send("alice").assert_marked(401, outcome);
         send("alice");
         send("alice.renewed");
         assert_eq!(deployment.rows(&name).len(), 1, "{name}");

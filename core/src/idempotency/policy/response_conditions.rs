@@ -10,8 +10,8 @@
 //! false and no array can hide its field.
 //!
 //! A response's status selects its [`StatusClass`]: the response is stored, releases the key, or
-//! makes the outcome unknown. A `FIELD=VALUE` in `unknown_if` that holds changes `Release` to
-//! `Unknown`. Otherwise the conditions change only the class `Store`, which 200 has by default:
+//! makes the outcome unknown. The conditions can change only the class `Store`, which 200 has by
+//! default:
 //!
 //! | `release_if` | `unknown_if` | Class |
 //! |---|---|---|
@@ -299,17 +299,6 @@ impl Policy {
         }
     }
 
-    /// Returns whether a `FIELD=VALUE` in `unknown_if` contradicts a status that releases the key.
-    /// For example, a nested GraphQL resolver can set 401 after the payment.
-    ///
-    /// An unreadable condition does not, because a gateway's refusal has another format. Nor does
-    /// any on a webhook's route, where the refusal of a forgery must not block the real event.
-    pub(crate) fn overrides_releasing_status(&self, response: ResponseFields<'_>) -> bool {
-        let holds =
-            |one: &Condition| one.test != Test::Present && response.test(one) == Truth::True;
-        !self.outcome.is_webhook() && self.unknown_if.iter().any(holds)
-    }
-
     /// Returns whether a condition in `unknown_if` may hold and take precedence over `release_if`.
     fn may_override_release(&self, response: ResponseFields<'_>) -> bool {
         self.unknown_if
@@ -324,7 +313,7 @@ impl Policy {
     pub fn release_cause(&self, status: StatusCode, response: ResponseFields<'_>) -> ReleaseCause {
         let condition = match self.outcome.class(status, response.headers) {
             StatusClass::Store => response.first_match(&self.release_if),
-            // `release_if` does not apply to these classes, so it cannot be the cause.
+            // The conditions do not apply to these classes, so they cannot be the cause.
             StatusClass::Release | StatusClass::Unknown => None,
         };
 

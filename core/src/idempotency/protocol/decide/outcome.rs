@@ -4,7 +4,6 @@
 //! a response, the first of these rules that applies decides:
 //!
 //! 1. The route's `outcome` setting says that the status releases the key or is an unknown outcome.
-//!    A `FIELD=VALUE` in `outcome.unknown_if` that holds makes such a release unknown.
 //! 2. A condition in `outcome.release_if` or `outcome.unknown_if` holds.
 //! 3. With `outcome = "webhook"`, a condition cannot be read, so the outcome is unknown.
 //! 4. The response only redirects to correct a trailing slash or to HTTPS, so the key is released.
@@ -91,9 +90,6 @@ fn classify_response(
 ) -> StatusClass {
     let class_by_status = policy.outcome.class(status, response.headers);
     match class_by_status {
-        StatusClass::Release if policy.overrides_releasing_status(response) => {
-            return StatusClass::Unknown;
-        }
         StatusClass::Release | StatusClass::Unknown => return class_by_status,
         StatusClass::Store => {}
     }

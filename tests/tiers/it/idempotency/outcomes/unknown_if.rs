@@ -131,32 +131,6 @@ fn condition_with_a_value_wins_and_then_unknown_if() {
 }
 
 #[test]
-fn only_a_true_condition_with_a_value_overrides_a_status_that_releases() {
-    const PARTIAL: &str = r#"{"partial": true}"#;
-    const TABLE: &str = "outcome.unknown_if = ['json:/errors', 'json:/partial=true']";
-    const WEBHOOK: &str = "outcome = ['webhook', { unknown_if = ['json:/partial=true'] }]";
-
-    for (outcome, body, expected, executions) in [
-        (TABLE, PARTIAL, "unknown", 1),
-        (TABLE, FAILURE, "released", 2),
-        (TABLE, "<p>Log in", "released", 2),
-        (TABLE, "", "released", 2),
-        (WEBHOOK, PARTIAL, "released", 2),
-    ] {
-        let upstream = Upstream::start(Script::on_request(move |exchange| {
-            exchange.execute();
-            exchange.respond(401, &[], body.as_bytes());
-        }));
-        let route = format!("name = 'pay'\npath = '/pay'\nmethods = ['POST']\n{outcome}");
-        let proxy = Proxy::builder(&upstream).route(&route).start();
-
-        proxy.send(&Req::pay("k")).assert_marked(401, expected);
-        proxy.send(&Req::pay("k"));
-        assert_eq!(upstream.executions("k"), executions, "{outcome}: {body}");
-    }
-}
-
-#[test]
 fn matching_response_is_not_sampled_by_a_check() {
     let api = Transfers::start();
     let proxy = Proxy::builder(&api.upstream)
