@@ -177,7 +177,7 @@ impl Admin {
             unknown,
             configuration: ArcSwap::default(),
             response_rules: ArcSwap::default(),
-            concealer: ArcSwap::default(),
+            concealer: ArcSwap::from_pointee(records::Concealer::new(&Default::default())),
         })
     }
 

@@ -1,19 +1,16 @@
 //! Runs a route's probe for a sample request, without a proxy or a store
 //! (`oncegate explain --probe`).
 
-use std::{collections::HashMap, mem};
+use std::collections::HashMap;
 
-use http::{Request, request::Parts};
+use http::request::Parts;
 use oncegate_core::{
     idempotency::{
-        FieldSource, IdempotencyKey, RecordId, RequestHead, StoredBody, StoredResponse, WallMillis,
-        policy::{
-            json_template::json_string,
-            probe_plan::{Placeholder, escape},
-        },
+        FieldSource, IdempotencyKey, RecordId, StoredBody, StoredResponse, WallMillis,
+        policy::probe_plan::{Placeholder, escape},
         record::FirstAttempt,
     },
-    routes::Route,
+    routes::{Expansion, Replacer, Route},
 };
 
 use crate::{
@@ -25,8 +22,9 @@ use crate::{
 /// The sample request to probe for, with the key and record ID that were derived from it.
 pub(crate) struct SampleProbe<'a> {
     pub(crate) route: &'a Route,
-    /// The method, authority, target and headers. An empty authority stands for the upstream's.
-    pub(crate) head: RequestHead<'a>,
+    pub(crate) head: &'a Parts,
+    /// An empty authority stands for the upstream's.
+    pub(crate) authority: &'a str,
     pub(crate) body: &'a [u8],
     pub(crate) key: &'a IdempotencyKey,
     pub(crate) record_id: RecordId,
@@ -36,13 +34,13 @@ pub(crate) struct SampleProbe<'a> {
 }
 
 impl SampleProbe<'_> {
-    /// Adds a line to `steps` for each step of the probe, without credentials, and returns what a
-    /// retry would get. Fails if the route has no probe, or the probe is inconclusive.
+    /// Adds a line to `steps` for each step of the probe, and one for what a retry would get, all
+    /// without secrets. Fails if the route has no probe, or the probe is inconclusive.
     pub(crate) async fn run(
         &self,
         settings: &Settings,
         steps: &mut Vec<String>,
-    ) -> Result<String, String> {
+    ) -> Result<(), String> {
         let route = self.route;
         let Some(plan) = route.policy.probe() else {
             return Err(format!(
@@ -59,9 +57,10 @@ impl SampleProbe<'_> {
             return Err(message.to_owned());
         }
 
-        let parts = self.request_parts()?;
-        let subject = self.subject(&parts);
+        let subject = self.subject();
         let credentials = self.credentials(&subject.values);
+        let in_settings = settings.routes.expansions.values.values().flatten();
+        let secrets = Replacer::new(in_settings.chain(&credentials));
 
         let api = &settings.upstream;
         let lookup_service = plan
@@ -69,13 +68,10 @@ impl SampleProbe<'_> {
             .as_ref()
             .and_then(|url| settings.proxy.lookup_services.get(url));
         let destination = lookup_service.unwrap_or(api);
-        let authority = self.head.authority;
+        let (head, authority) = (self.head, self.authority);
         // Wherever the probe goes, its headers are rewritten with the settings of `api`.
         let outcome =
-            run_for_operator(api, destination, route, &parts, authority, subject, steps).await;
-        for step in steps.iter_mut() {
-            *step = without_credentials(mem::take(step), &credentials);
-        }
+            run_for_operator(api, destination, route, head, authority, subject, steps).await;
 
         if let Ok(Proof::Executed(_)) = outcome
             && !plan.tests_state()
@@ -86,12 +82,8 @@ impl SampleProbe<'_> {
             steps.push(limit.to_owned());
         }
 
-        match outcome {
-            // The response may repeat the URL that was asked.
-            Ok(Proof::Executed(response)) => Ok(without_credentials(
-                describe_executed(&response),
-                &credentials,
-            )),
+        match &outcome {
+            Ok(Proof::Executed(response)) => steps.push(describe_executed(response)),
             Ok(Proof::NotExecuted) => {
                 let description = if plan.settle.is_some() {
                     "not executed: a retry would execute once probe.settle has passed"
@@ -99,24 +91,20 @@ impl SampleProbe<'_> {
                     "not executed: a retry would get outcome-unknown, because probe.settle is \
                      not set"
                 };
-                Ok(description.to_owned())
+                steps.push(description.to_owned());
             }
-            Err(reason) => Err(format!("the probe is inconclusive: {reason}")),
+            Err(_) => {}
         }
+
+        // A step may quote the request, and a response that repeats the probe.
+        for step in steps {
+            *step = secrets.replace(step);
+        }
+        let describe = |reason| secrets.replace(&format!("the probe is inconclusive: {reason}"));
+        outcome.map(drop).map_err(describe)
     }
 
-    /// Returns the sample's target and headers as the head of a GET request.
-    fn request_parts(&self) -> Result<Parts, String> {
-        let request = Request::get(self.head.target)
-            .body(())
-            .map_err(|error| error.to_string())?;
-
-        let (mut parts, ()) = request.into_parts();
-        parts.headers.clone_from(self.head.headers);
-        Ok(parts)
-    }
-
-    fn subject(&self, parts: &Parts) -> Subject {
+    fn subject(&self) -> Subject {
         let attempt = FirstAttempt {
             has_sender: false,
             started_at: self.started_at.unwrap_or_else(timestamp::now),
@@ -124,7 +112,7 @@ impl SampleProbe<'_> {
         };
         let mut subject = Subject::new(
             self.route,
-            parts,
+            self.head,
             self.body,
             self.key,
             self.record_id,
@@ -141,7 +129,7 @@ impl SampleProbe<'_> {
 
     /// Returns the credentials that the probe's URL or body can contain, escaped or not. They
     /// are redacted from the steps, which can quote that URL, for example as part of a redirect.
-    fn credentials(&self, values: &HashMap<Placeholder, String>) -> Vec<String> {
+    fn credentials(&self, values: &HashMap<Placeholder, String>) -> Vec<Expansion> {
         let mut credentials = self.query_credentials();
         for (placeholder, value) in values {
             if let Placeholder::Field(field) = placeholder
@@ -154,10 +142,10 @@ impl SampleProbe<'_> {
         credentials
             .into_iter()
             .filter(|credential| !credential.is_empty())
-            .flat_map(|credential| {
-                let quoted = json_string(&credential);
-                let in_json = quoted[1..quoted.len() - 1].to_owned();
-                [escape(&credential), in_json, credential]
+            .flat_map(|credential| [escape(&credential), credential])
+            .map(|expanded| Expansion {
+                written: "…".to_owned(),
+                expanded,
             })
             .collect()
     }
@@ -168,7 +156,7 @@ impl SampleProbe<'_> {
         let scope = &self.route.policy.scope;
 
         let mut credentials = Vec::new();
-        for pair in self.head.query().split('&') {
+        for pair in self.head.uri.query().unwrap_or_default().split('&') {
             let Some((name, decoded)) = form_urlencoded::parse(pair.as_bytes()).next() else {
                 continue;
             };
@@ -195,13 +183,6 @@ impl SampleProbe<'_> {
 
         identifies_caller || is_in_body || has_credential_name(field)
     }
-}
-
-fn without_credentials(mut text: String, credentials: &[String]) -> String {
-    for credential in credentials {
-        text = text.replace(credential, "…");
-    }
-    text
 }
 
 fn describe_executed(response: &StoredResponse) -> String {

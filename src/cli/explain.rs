@@ -9,10 +9,7 @@ mod request;
 
 use std::path::PathBuf;
 
-use oncegate_core::{
-    idempotency::{RequestHead, WallMillis, probe::verdict},
-    routes::Replacer,
-};
+use oncegate_core::idempotency::{WallMillis, probe::verdict};
 
 use self::{
     decision::{Decision, Outcome},
@@ -114,16 +111,16 @@ fn send_probe(args: &Args, decision: &Decision<'_>, identity: &Identity) -> Resu
     let (given, settings) = (&request.given, request.given.settings);
     let identified = given.identified(&route.policy, identity);
 
-    let mut headers = identified.headers.clone();
-    let added = given.received.add_local_hosts(&mut headers);
+    let mut head = given.received.parts.clone();
+    head.uri = request.target.clone().into();
+    head.headers.clone_from(identified.headers);
+    let added = given.received.add_local_hosts(&mut head.headers);
     added.map_err(CliError::failed)?;
 
     let probe = SampleProbe {
         route,
-        head: RequestHead {
-            headers: &headers,
-            ..request.head()
-        },
+        head: &head,
+        authority: &request.authority,
         body: &given.body,
         key: identified.key,
         record_id: identified.id,
@@ -132,25 +129,17 @@ fn send_probe(args: &Args, decision: &Decision<'_>, identity: &Identity) -> Resu
     };
     let mut steps = Vec::new();
     let result = block_on(probe.run(settings, &mut steps))?;
-    if let Ok(conclusion) = &result {
-        steps.push(conclusion.clone());
-    }
-
-    // A step may quote the request, and a response that repeats the probe.
-    let replacer = Replacer::new(settings.routes.expansions.values.values().flatten());
 
     let mut text = String::new();
     for step in &steps {
         // A step may quote a response of several lines.
-        let line = printable(&replacer.replace(step).replace(char::is_whitespace, " "));
+        let line = printable(&step.replace(char::is_whitespace, " "));
 
         // The padding aligns the step with the values in the explanation above it.
         text += &format!("probe        {line}\n");
     }
     let printed = output::print(&text);
 
-    match result {
-        Ok(_) => Ok(printed),
-        Err(reason) => Err(CliError::failed(replacer.replace(&reason))),
-    }
+    result.map_err(CliError::failed)?;
+    Ok(printed)
 }

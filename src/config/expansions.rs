@@ -8,14 +8,14 @@
 
 use std::collections::HashMap;
 
-use oncegate_core::{
-    idempotency::policy::json_template::json_string,
-    routes::{Expansion, Expansions, Replacer},
-};
+use oncegate_core::routes::{Expansion, Expansions, Replacer};
 use serde_json::Value;
 use toml::{Spanned, de::DeValue};
 
 use super::value::Span;
+
+/// The shortest value that is searched for. A shorter one would match unrelated text.
+const MIN_SEARCHED_BYTES: usize = 8;
 
 /// A string whose references have been expanded.
 pub(super) struct Interpolated {
@@ -67,44 +67,27 @@ pub(super) fn collect(
 
 fn add_values(setting: &str, string: &Interpolated, found: &mut Expansions) {
     let values = found.values.entry(setting.to_owned()).or_default();
+    let references = string.references.iter().filter(|one| is_searched(one));
+    values.extend(references.cloned());
 
-    for reference in string.references.iter().filter(|one| one.is_distinctive()) {
-        // A response may repeat the value in JSON, where a quote or a backslash has an escape.
-        let escaped = Expansion {
-            expanded: json_string(&reference.expanded)
-                .trim_prefix('"')
-                .trim_suffix('"')
-                .to_owned(),
-            ..reference.clone()
-        };
-        values.extend([reference.clone(), escaped]);
-
-        // A record can repeat the whole value of a condition, as in `query:hook=v1-${TOKEN}`.
-        if setting == "when" {
-            let value = part(&string.whole, |text| {
-                text.split_once('=').map_or(text, |(_, value)| value)
-            });
-            let has_reference = |value: &Expansion| value.written.contains(&reference.written);
-            values.extend(
-                value
-                    .filter(has_reference)
-                    .filter(Expansion::is_distinctive),
-            );
-        }
+    // A record can repeat the whole value of a condition, as in `query:hook=v1-${TOKEN}`.
+    if setting == "when" {
+        let value = part(&string.whole, |text| {
+            text.split_once('=').map_or(text, |(_, value)| value)
+        });
+        values.extend(value.filter(is_searched));
     }
+}
+
+fn is_searched(value: &Expansion) -> bool {
+    value.expanded.len() >= MIN_SEARCHED_BYTES
 }
 
 /// Adds each form in which `text` is printed. For `!header:X-Op`, these are that text, `header:X-Op`
 /// and `X-Op`. A value has a name only if it is a placeholder.
 fn add_names(text: &Expansion, kind: &str, found: &mut Expansions) {
-    let whole = if kind == "name" {
-        Some(text.clone())
-    } else if text.expanded.starts_with('{') {
-        part(text, |text| text.strip_circumfix('{', '}').unwrap_or(text))
-    } else {
-        None
-    };
-    let Some(whole) = whole.filter(|whole| !whole.expanded.is_empty()) else {
+    let whole = part(text, |text| text.strip_circumfix('{', '}').unwrap_or(text));
+    let Some(whole) = whole.filter(|_| kind == "name" || text.expanded.starts_with('{')) else {
         return;
     };
 
@@ -137,10 +120,9 @@ fn part(text: &Expansion, select: fn(&str) -> &str) -> Option<Expansion> {
 pub(super) fn concealer(expansions: &Expansions) -> impl Fn(&str) -> String {
     const QUOTES: [char; 5] = ['`', '"', '{', '}', '!'];
 
-    let names = Vec::from_iter(expansions.names.iter().map(|(name, written)| Expansion {
-        written: written.clone(),
-        expanded: name.clone(),
-    }));
+    let names = expansions.names.clone().into_iter();
+    let names = names.map(|(expanded, written)| Expansion { written, expanded });
+    let names = Vec::from_iter(names.filter(is_searched));
     let replacer = Replacer::new(expansions.values.values().flatten().chain(&names));
 
     // A name that is too short for the search is recognized if it is all that is quoted.

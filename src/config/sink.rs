@@ -1,7 +1,6 @@
 //! Collects the diagnostics of one configuration while it is loaded.
 
 use std::{
-    cell::LazyCell,
     collections::{BTreeMap, HashMap, HashSet},
     sync::Arc,
 };
@@ -173,10 +172,10 @@ impl Sink {
         let mut diagnostics = self.errors;
         diagnostics.extend(self.warnings);
 
-        let conceal = LazyCell::new(|| concealer(&self.expansions));
+        let conceal = concealer(&self.expansions);
         for diagnostic in &mut diagnostics {
-            diagnostic.message = (*conceal)(&diagnostic.message);
-            diagnostic.hint = diagnostic.hint.as_deref().map(&*conceal);
+            diagnostic.message = conceal(&diagnostic.message);
+            diagnostic.hint = diagnostic.hint.as_deref().map(&conceal);
         }
 
         diagnostics.sort_by_cached_key(|diagnostic| {

@@ -1,13 +1,12 @@
 //! Finds values from `${…}` in texts that are not settings, such as a request or a message.
 //!
-//! A setting itself needs no search, because it is a [`Written`](crate::idempotency::policy::Written).
+//! A setting needs no search, because it is a [`Written`](crate::idempotency::policy::Written).
 
-use std::{
-    cmp::Reverse,
-    collections::{BTreeMap, BTreeSet, HashMap},
-};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use regex::{Regex, RegexBuilder};
+use aho_corasick::{AhoCorasick, AhoCorasickKind, MatchKind};
+
+use crate::idempotency::policy::json_template::json_string;
 
 /// What `${…}` has put in the text settings of all routes.
 #[derive(Clone, Default, derive_more::Debug)]
@@ -15,7 +14,7 @@ use regex::{Regex, RegexBuilder};
 pub struct Expansions {
     /// The names under which the [ID settings](super::id_settings) record that they have references.
     pub stored_names: BTreeSet<String>,
-    /// The references, by the name of their setting within a route, such as `probe.path`.
+    /// The values to search for, by the name of their setting within a route, such as `probe.path`.
     pub values: BTreeMap<String, Vec<Expansion>>,
     /// What the file has for a name, by that name in lowercase.
     pub names: HashMap<String, String>,
@@ -28,13 +27,6 @@ pub struct Expansion {
     pub written: String,
     /// The text that is used.
     pub expanded: String,
-}
-
-impl Expansion {
-    /// Returns whether the text can be searched for. A shorter one would match unrelated text.
-    pub fn is_distinctive(&self) -> bool {
-        self.expanded.len() >= 8
-    }
 }
 
 impl Expansions {
@@ -57,58 +49,46 @@ impl Expansions {
         Vec::from_iter(names.into_iter().map(|name| self.name(name))).join(separator)
     }
 
-    /// Returns the references in `setting`.
+    /// Returns the values to search for that `setting` has.
     pub fn of(&self, setting: &str) -> &[Expansion] {
-        self.values.get(setting).map_or(&[], Vec::as_slice)
+        self.values.get(setting).map_or_default(Vec::as_slice)
     }
 }
 
-/// Replaces [distinctive](Expansion::is_distinctive) values by their references. It ignores ASCII
-/// case, because header and host names are printed in lowercase.
-#[derive(Default)]
+/// Replaces values by their written forms. It ignores ASCII case, because header and host names are
+/// printed in lowercase.
 pub struct Replacer {
-    written: HashMap<String, String>,
-    /// Matches the keys of `written`, or is `None` if there are none.
-    pattern: Option<Regex>,
+    search: AhoCorasick,
+    written: Vec<String>,
 }
 
 impl Replacer {
     /// Prepares the search for `values`, in time and memory that are linear in their length.
     pub fn new<'v>(values: impl IntoIterator<Item = &'v Expansion>) -> Self {
-        let written: HashMap<_, _> = values
-            .into_iter()
-            .filter(|value| value.is_distinctive())
-            .map(|value| (value.expanded.to_ascii_lowercase(), value.written.clone()))
-            .collect();
+        let mut forms = BTreeMap::new();
+        for Expansion { written, expanded } in values {
+            // A text may repeat the value in JSON, where a quote or a backslash has an escape.
+            let quoted = json_string(expanded);
+            for form in [expanded, quoted.trim_prefix('"').trim_suffix('"')] {
+                forms.insert(form.to_owned(), written.clone());
+            }
+        }
 
-        // The first alternative that matches wins, and one value can be the start of another.
-        // Literals without groups or flags are compiled to a trie.
-        let mut literals: Vec<_> = written.keys().collect();
-        literals.sort_by_key(|text| Reverse(text.len()));
-        let literals: Vec<_> = literals.iter().map(|text| regex::escape(text)).collect();
-        let pattern = (!literals.is_empty()).then(|| {
-            RegexBuilder::new(&literals.join("|"))
-                .size_limit(usize::MAX)
-                .build()
-                .expect("invariant: escaped text is a valid pattern")
-        });
-        Self { written, pattern }
+        let search = AhoCorasick::builder()
+            // A DFA would take up to a kilobyte for each byte of a value.
+            .kind(Some(AhoCorasickKind::NoncontiguousNFA))
+            // One value can be the start of another.
+            .match_kind(MatchKind::LeftmostLongest)
+            .ascii_case_insensitive(true)
+            .build(forms.keys())
+            .expect("invariant: a configuration has far fewer than 2^31 bytes");
+        let written = forms.into_values().collect();
+        Self { search, written }
     }
 
     /// Returns `text` with each of the values replaced.
     pub fn replace(&self, text: &str) -> String {
-        let folded = text.to_ascii_lowercase();
-        let mut shown = String::new();
-        let mut position = 0;
-
-        for found in self.pattern.iter().flat_map(|all| all.find_iter(&folded)) {
-            shown.extend([
-                &text[position..found.start()],
-                &self.written[found.as_str()],
-            ]);
-            position = found.end();
-        }
-        shown + &text[position..]
+        self.search.replace_all(text, &self.written)
     }
 }
 
@@ -122,14 +102,14 @@ mod tests {
             ("${A}", "secret.a"),
             ("${B}", "SECRET.A-b"),
             ("${C}", "é, ${a}, "),
-            ("${D}", "secretx"),
+            ("${D}", r#"a"secret"#),
         ]
         .map(|(written, expanded)| Expansion {
             written: written.to_owned(),
             expanded: expanded.to_owned(),
         });
 
-        let shown = Replacer::new(&values).replace("Secret.a-B é, secret.a, secretxa");
-        assert_eq!(shown, "${B} é, ${A}, secretxa");
+        let shown = Replacer::new(&values).replace(r#"Secret.a-B é, secret.a, secretxa a\"secret"#);
+        assert_eq!(shown, "${B} é, ${A}, secretxa ${D}");
     }
 }

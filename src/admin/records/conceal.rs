@@ -16,7 +16,6 @@ use oncegate_core::{
 
 use super::search::Search;
 
-#[derive(Default)]
 pub(in crate::admin) struct Concealer {
     in_paths: Replacer,
     in_conditions: BTreeMap<String, String>,

@@ -254,7 +254,7 @@ mod tests {
 
         let request = json!({"status": ["200"], "reason": "a test"});
         let request = serde_json::from_value(request).unwrap();
-        let concealer = Concealer::default();
+        let concealer = Concealer::new(&Default::default());
         let purge = Purge::new(&request, &concealer).unwrap();
 
         // The stub delays its reply to the read of a large record.

@@ -343,9 +343,9 @@ fn printable_target(request: &ExplainRequest<'_>, policy: &Policy) -> String {
         .any(|field| matches!(field, FieldSource::Query(_)));
     let may_have_credential = policy.scope.query_names().next().is_some();
 
-    match request.target.split_once('?') {
+    match request.target.as_str().split_once('?') {
         Some((path, _query)) if may_have_key || may_have_credential => format!("{path}?…"),
-        Some(_) | None => request.target.clone(),
+        Some(_) | None => request.target.to_string(),
     }
 }
 

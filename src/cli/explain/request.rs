@@ -1,6 +1,6 @@
 //! The request that the arguments of `oncegate explain` describe.
 
-use http::{Method, Uri, header};
+use http::{Method, Uri, header, uri::PathAndQuery};
 use oncegate_core::idempotency::{CancelHeader, RequestHead};
 
 use super::Args;
@@ -16,8 +16,7 @@ pub(super) struct ExplainRequest<'s> {
     pub(super) method: Method,
     /// The authority from the URL, else from the `Host` header, else empty.
     pub(super) authority: String,
-    /// The path and query.
-    pub(super) target: String,
+    pub(super) target: PathAndQuery,
     /// The `Idempotency-Cancel` header, which has been removed from `given`.
     pub(super) cancel: CancelHeader,
     pub(super) given: GivenRequest<'s>,
@@ -36,10 +35,10 @@ impl<'s> ExplainRequest<'s> {
             ))
         };
         let uri: Uri = target.parse().map_err(|_| invalid_target())?;
-        let path_and_query = uri.path_and_query().ok_or_else(invalid_target)?.as_str();
+        let path_and_query = uri.path_and_query().ok_or_else(invalid_target)?;
         // `example.com:80`, for example, has an authority but no scheme.
         let is_partial_url = uri.authority().is_some() != uri.scheme().is_some();
-        if is_partial_url || !path_and_query.starts_with('/') {
+        if is_partial_url || !path_and_query.as_str().starts_with('/') {
             return Err(invalid_target());
         }
 
@@ -53,7 +52,7 @@ impl<'s> ExplainRequest<'s> {
         Ok(Self {
             method,
             authority,
-            target: path_and_query.to_owned(),
+            target: path_and_query.clone(),
             cancel: CancelHeader::take(&mut headers, &settings.proxy.key_headers),
             given: GivenRequest::new(
                 settings,
@@ -70,7 +69,7 @@ impl<'s> ExplainRequest<'s> {
         RequestHead {
             method: &self.method,
             authority: &self.authority,
-            target: &self.target,
+            target: self.target.as_str(),
             headers: &self.given.received.parts.headers,
         }
     }
