@@ -240,9 +240,7 @@ async fn check_forward_auth(settings: &Settings) -> Vec<Finding> {
             name += &format!(" of route `{}`", first_route.name);
         }
         if !host.is_empty() {
-            let own = first_route.matcher.host.as_ref();
-            let own = own.filter(|own| own.expanded().to_string() == host);
-            name += &format!(" on {}", own.map_or(host, ToString::to_string));
+            name += &format!(" on {}", settings.routes.expansions.name(host));
         }
 
         findings.push(match lookup {

@@ -18,7 +18,7 @@ use oncegate_core::{
 };
 
 use super::{
-    Credentials, body_credentials, conditions, distinct, distinct_values, echo, fixed_operation,
+    Credentials, body_credentials, conditions, distinct_values, echo, fixed_operation,
     json_templates, key_sources, outcome, probe, reference, route_rules, scope, unlisted_proxy,
     values,
 };
@@ -95,13 +95,18 @@ pub(super) fn resolve(
         let Some(path) = path else {
             continue;
         };
-        let when = selector.when.value.iter();
-        let when = Vec::from_iter(when.map(|one| sink.written(one.value.clone(), &one.span)));
+        #[expect(clippy::mutable_key_type, reason = "a pattern is hashed by its text")]
+        let mut seen = HashSet::new();
+        let when = selector
+            .when
+            .value
+            .iter()
+            .filter(|one| seen.insert(&one.value));
         let matcher = Matcher {
             path: sink.written(path.value.clone(), &path.span),
             host: sink.optional(&selector.host),
             ignore_case: selector.ignore_case.value,
-            when: distinct(&when),
+            when: Vec::from_iter(when.map(|one| sink.written(one.value.clone(), &one.span))),
         };
         fixed_operation::check(&rules, &matcher.when, &policy, sink);
 

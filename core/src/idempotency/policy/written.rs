@@ -1,18 +1,21 @@
 //! A setting that is printed as the file has it, so that a value from `${…}` stays secret.
 
-use std::{
-    fmt,
-    hash::{Hash, Hasher},
-    ops::Deref,
-    sync::Arc,
-};
+use std::{fmt, sync::Arc};
+
+use aho_corasick::AhoCorasick;
 
 /// A value that `Display` and `Debug` print with its `${…}` references, as in `/hook/${TOKEN}`.
 ///
 /// Comparisons use only the value. Whatever is sent, hashed or stored needs [`Self::expanded`].
-#[derive(Clone)]
+#[derive(
+    Clone, derive_more::Debug, derive_more::Deref, derive_more::PartialEq, derive_more::Eq,
+)]
+#[debug("{:?}", self.to_string())]
+#[debug(bound(T: fmt::Display))]
 pub struct Written<T> {
+    #[deref]
     value: T,
+    #[eq(skip)]
     text: Option<Arc<str>>,
 }
 
@@ -39,10 +42,12 @@ impl<T> Written<T> {
         filled: String,
         replacements: impl Iterator<Item = (String, String)>,
     ) -> Written<String> {
-        let replace = |text: String, (from, to): (String, String)| text.replace(&from, &to);
-        let text = self
-            .text()
-            .map(|text| replacements.fold(text.to_owned(), replace));
+        // One pass leaves a client's value alone, even if it looks like a placeholder.
+        let text = self.text().map(|text| {
+            let (placeholders, values): (Vec<_>, Vec<_>) = replacements.unzip();
+            let search = AhoCorasick::new(placeholders).expect("invariant: a setting is small");
+            search.replace_all(text, &values)
+        });
         Written::new(filled, text.as_deref())
     }
 }
@@ -53,39 +58,11 @@ impl<T> From<T> for Written<T> {
     }
 }
 
-impl<T> Deref for Written<T> {
-    type Target = T;
-
-    fn deref(&self) -> &T {
-        &self.value
-    }
-}
-
 impl<T: fmt::Display> fmt::Display for Written<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.text() {
             Some(text) => f.write_str(text),
             None => self.value.fmt(f),
         }
-    }
-}
-
-impl<T: fmt::Display> fmt::Debug for Written<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?}", self.to_string())
-    }
-}
-
-impl<T: PartialEq> PartialEq for Written<T> {
-    fn eq(&self, other: &Self) -> bool {
-        self.value == other.value
-    }
-}
-
-impl<T: Eq> Eq for Written<T> {}
-
-impl<T: Hash> Hash for Written<T> {
-    fn hash<H: Hasher>(&self, state: &mut H) {
-        self.value.hash(state);
     }
 }
