@@ -11,7 +11,7 @@ use http::{HeaderValue, Method, Request, Response, StatusCode, Version, header, 
 use http_body_util::BodyExt;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use oncegate_core::idempotency::{CancelHeader, message::request::connection_lists};
+use oncegate_core::idempotency::CancelHeader;
 use tokio::time::Instant;
 
 pub(super) use self::sender::{Received, failure_phase, send};
@@ -82,7 +82,8 @@ fn asks_for_upgrade(request: &Request<impl Upload>) -> bool {
     // proxy.
     let offers_protocol = headers::list(request.headers(), header::UPGRADE)
         .any(|protocol| !protocol.eq_ignore_ascii_case(b"h2c"));
-    offers_protocol && connection_lists(request.headers(), |name| name == "upgrade")
+    let mut options = headers::list(request.headers(), header::CONNECTION);
+    offers_protocol && options.any(|name| name.eq_ignore_ascii_case(b"upgrade"))
 }
 
 pub(super) async fn forward(

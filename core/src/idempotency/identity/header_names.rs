@@ -504,11 +504,6 @@ fn stems<'a>(name: &'a str, endings: &'a [&str]) -> impl Iterator<Item = &'a str
         .filter_map(move |ending| name.strip_suffix(*ending))
 }
 
-/// Returns whether the header is of [`Kind::Host`], without a search of the table.
-pub(super) fn names_host(name: &HeaderName) -> bool {
-    HOST_HEADERS.contains(&name.as_str())
-}
-
 /// Returns whether the header's name marks it as a credential, as opposed to a tenant ID.
 pub fn is_credential_header(name: &HeaderName) -> bool {
     Name::new(name).caller_kind() == Some(CallerKind::Credential)

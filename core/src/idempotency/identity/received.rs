@@ -4,7 +4,7 @@ use std::mem;
 
 use http::{HeaderMap, HeaderName, Request, header, request::Parts};
 
-use super::header_names::names_host;
+use super::header_names::{Kind, Name};
 use crate::idempotency::message::request::{filter_headers, is_same_name, list};
 
 /// The header in which the upstream gets the record ID. It can trust it, because only the proxy
@@ -54,7 +54,9 @@ impl PeerKind {
 
         match self {
             Self::Trusted => trusted.any(|trusted| is_spelling(trusted) && trusted != name),
-            Self::Local | Self::Untrusted => names_host(name) || trusted.any(is_spelling),
+            Self::Local | Self::Untrusted => {
+                Name::new(name).is(Kind::Host) || trusted.any(is_spelling)
+            }
         }
     }
 }
@@ -123,7 +125,7 @@ impl ReceivedRequest {
     pub(super) fn local_hosts(&self) -> impl Iterator<Item = (&HeaderName, &HeaderMap)> {
         let sent = self.sent.iter().filter(|_| self.peer == PeerKind::Local);
         let names = sent.flat_map(|sent| sent.keys().map(move |name| (name, sent)));
-        names.filter(|(name, _)| names_host(name))
+        names.filter(|(name, _)| Name::new(name).is(Kind::Host))
     }
 
     /// Adds those hosts to the `headers` of a request to the upstream.

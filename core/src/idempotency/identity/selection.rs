@@ -8,7 +8,7 @@ use super::{
     caller::{CallerTag, Sharing},
     coverage::Hash,
     digest::Digest,
-    header_names::{Kind, Name, digest_of_lists, is_common, names_host},
+    header_names::{Kind, Name, digest_of_lists, is_common},
     header_values::{certificate_identity, compared_values, session_cookies},
     other_headers::{DOMAIN, HeaderHash, OtherHeaders},
     request::IdentifiedRequest,
@@ -62,7 +62,7 @@ impl<'a> IdentifiedRequest<'a> {
         let values: Vec<&[u8]> = match name.as_str() {
             "cookie" if hash == Hash::Sender => self.sender_cookies().concat(),
             "cookie" => session_cookies(self.headers).concat(),
-            _ if names_host(name)
+            _ if Name::new(name).is(Kind::Host)
                 && let Some(sent) = self.received.sent_by_unlisted_proxy() =>
             {
                 compared_values(&self.policy.scope, sent, name)

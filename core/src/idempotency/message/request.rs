@@ -281,16 +281,8 @@ pub fn is_grpc(headers: &HeaderMap) -> bool {
     start.eq_ignore_ascii_case(PREFIX) && !content_type.contains(&b',')
 }
 
-/// Returns whether any `Connection` header lists a name that satisfies `predicate`. Names are
-/// passed in lowercase.
-///
-/// The value is split as bytes, so that a non-ASCII byte cannot hide the other names.
-pub fn connection_lists(headers: &HeaderMap, predicate: impl Fn(&str) -> bool) -> bool {
-    list(headers, header::CONNECTION)
-        .any(|member| predicate(&String::from_utf8_lossy(member).to_ascii_lowercase()))
-}
-
-/// Like [`connection_lists`], but also returns `true` if `Connection` is too long to be searched.
+/// Returns whether `Connection` lists a name that satisfies `predicate`, or is too long to be
+/// searched. Names are passed in lowercase.
 ///
 /// The limit bounds the work that a client can cause, because routing repeats the search for every
 /// route that could match.
@@ -308,7 +300,8 @@ pub(crate) fn connection_may_list(headers: &HeaderMap, predicate: impl Fn(&str) 
         length += 1;
     }
 
-    length != 0 && connection_lists(headers, predicate)
+    let is_listed = |member| predicate(&String::from_utf8_lossy(member).to_ascii_lowercase());
+    length != 0 && list(headers, header::CONNECTION).any(is_listed)
 }
 
 #[cfg(test)]

@@ -29,10 +29,7 @@ use crate::idempotency::{
     },
     message::{
         ExtractError,
-        request::{
-            connection_lists, connection_may_list, is_grpc, is_preflight, is_same_name,
-            single_header,
-        },
+        request::{connection_may_list, is_grpc, is_preflight, is_same_name, list, single_header},
     },
     policy::{Mode, Policy, ScopeSource},
     protocol::rejection::{InvalidRequest, Rejection},
@@ -212,14 +209,9 @@ fn is_essential_header(policy: &Policy, name: &str) -> bool {
 /// Unlike [`is_essential_header`], this covers headers outside `scope`, such as an `X-Api-Key` that
 /// is recognized by its name. They matter only for a request that has a key.
 fn has_hop_by_hop_caller_header(policy: &Policy, headers: &HeaderMap) -> bool {
-    let identifies_caller = |name: &str| {
-        name.parse::<HeaderName>()
-            .is_ok_and(|name| Role::of(&policy.scope, &name).is_some())
-    };
-
-    connection_lists(headers, |name| {
-        headers.contains_key(name) && identifies_caller(name)
-    })
+    list(headers, header::CONNECTION)
+        .filter_map(|member| HeaderName::from_bytes(member).ok())
+        .any(|name| headers.contains_key(&name) && Role::of(&policy.scope, &name).is_some())
 }
 
 #[cfg(test)]
