@@ -42,7 +42,7 @@ use crate::{
     upstream::{Monitor, Upstream},
 };
 pub(crate) use crate::{
-    proxy::{ListenAddress, rejection_status, simulated::SIMULATED_STATUS},
+    proxy::{ListenAddress, invalid_request, rejection_status, simulated::SIMULATED_STATUS},
     runtime::workers,
     store::{checks::id_settings::ChangePermission, migrate},
     telemetry::unsafe_text,

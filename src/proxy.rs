@@ -38,7 +38,7 @@ use oncegate_core::{
 };
 use tokio_util::task::TaskTracker;
 
-pub(crate) use self::reply::problem::{cause, rejection_status};
+pub(crate) use self::reply::problem::{cause, detail::invalid_request, rejection_status};
 use self::{
     observe::tally::Counters,
     random::{random_bytes, random_pseudonym},

@@ -99,21 +99,15 @@ impl<'s> GivenRequest<'s> {
         policy: &'a Policy,
         identity: &'a Identity,
     ) -> IdentifiedRequest<'a> {
-        let Identity {
-            key, body, caller, ..
-        } = identity;
-        let (namespace, hash_key) = (
-            &self.settings.proxy.namespace,
-            &self.settings.store.hash_key,
-        );
+        let Settings { proxy, store, .. } = self.settings;
         IdentifiedRequest::new(
             policy,
             &self.received,
-            body,
-            key,
-            caller,
-            namespace,
-            hash_key,
+            &identity.body,
+            &identity.key,
+            &identity.caller,
+            &proxy.namespace,
+            &store.hash_key,
         )
     }
 }

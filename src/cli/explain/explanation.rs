@@ -3,8 +3,8 @@
 use oncegate_core::{
     idempotency::{
         Admission, Caller, ClaimRequest, FieldSource, Fingerprint, IdempotencyKey,
-        IdentifiedRequest, Intent, InvalidRequest, PassthroughReason, PeerKind, Policy, Rejection,
-        TokenRejection, WallMillis,
+        IdentifiedRequest, Intent, PassthroughReason, PeerKind, Policy, Rejection, TokenRejection,
+        WallMillis,
         identity::{
             coverage::Hash,
             echo::Echo,
@@ -30,7 +30,7 @@ use super::{
     request::ExplainRequest,
 };
 use crate::{
-    app::{ListenAddress, rejection_status, unsafe_text::printable},
+    app::{ListenAddress, invalid_request, rejection_status, unsafe_text::printable},
     cli::derive_id::{GivenRequest, Identity},
     config::{format_duration, format_size},
     plural::pluralize,
@@ -130,7 +130,7 @@ impl Page<'_> {
         } else {
             self.line("host", self.conceal(&request.authority));
         }
-        self.line("peer", describe_peer(&request.given));
+        self.line("peer", describe_peer(&request.given, self.file));
     }
 
     /// Conceals a part of the request. A short path or host is recognized only as a whole.
@@ -221,7 +221,7 @@ impl Page<'_> {
         }
 
         if let Some(pointer) = &policy.fingerprint.echo {
-            self.line("echo", describe_echo(pointer, request));
+            self.line("echo", describe_echo(pointer, request, self.file));
         }
     }
 
@@ -229,7 +229,7 @@ impl Page<'_> {
     /// `explain` cannot check.
     fn add_protection(&mut self) {
         let policy = &self.route.policy;
-        let key = describe_key(self.route, self.request);
+        let key = describe_key(self.route, self.request, self.file);
         self.line("protected", format!("yes: {key}"));
 
         if policy.scope.forward_auth.is_some() {
@@ -367,8 +367,7 @@ fn describe_route(route: &Route) -> String {
 }
 
 /// Describes the source of a protected request's key, without revealing the key.
-fn describe_key(route: &Route, request: &ExplainRequest<'_>) -> String {
-    let file = &request.given.settings.routes.expansions;
+fn describe_key(route: &Route, request: &ExplainRequest<'_>, file: &Expansions) -> String {
     let policy = &route.policy;
     let fields = route.read_fields(&request.head(), &request.given.body);
     let lookup = find_key(policy, &request.head(), Some(&fields));
@@ -388,7 +387,7 @@ fn describe_key(route: &Route, request: &ExplainRequest<'_>) -> String {
 }
 
 /// Says which peer is assumed, and which of the request's headers oncegate reads from no other.
-fn describe_peer(request: &GivenRequest<'_>) -> String {
+fn describe_peer(request: &GivenRequest<'_>, file: &Expansions) -> String {
     let (proxy, received) = (&request.settings.proxy, &request.received);
     let peer = match (&proxy.listen, received.peer) {
         (ListenAddress::Unix(_), _) => {
@@ -403,15 +402,13 @@ fn describe_peer(request: &GivenRequest<'_>) -> String {
 
     let mut hidden = Vec::from_iter(received.parts.headers.keys());
     hidden.retain(|name| PeerKind::Local.hides(name, &proxy.trusted_headers));
-    let file = &request.settings.routes.expansions;
     match file.list(&hidden, " ").as_str() {
         "" => format!("assumed to be {peer}"),
         names => format!("assumed to be {peer}; {names} is accepted from no other"),
     }
 }
 
-fn describe_echo(pointer: &JsonPointer, request: &ExplainRequest<'_>) -> String {
-    let file = &request.given.settings.routes.expansions;
+fn describe_echo(pointer: &JsonPointer, request: &ExplainRequest<'_>, file: &Expansions) -> String {
     let field = file.name(pointer.as_str());
     let message = Message::request(&request.head(), &request.given.body);
 
@@ -484,23 +481,7 @@ fn rejection_reason(rejection: &Rejection, policy: &Policy, file: &Expansions) -
             "a cookie listed in `scope` is split into chunks, and identifies nobody; use \
              forward-auth"
         }
-        Rejection::RequestInvalid(invalid) => match invalid {
-            InvalidRequest::HopByHopAbuse => {
-                "the Connection header lists a header that must reach the upstream, or is too long"
-            }
-            InvalidRequest::AmbiguousCredential | InvalidRequest::RepeatedCookie => {
-                "a credential listed in `scope` appears more than once"
-            }
-            InvalidRequest::BodyCredential(error) => error.description(),
-            InvalidRequest::MethodOverride => {
-                "a method-override header selects a method that requires a key"
-            }
-            InvalidRequest::Grpc => {
-                "the route requires a key, but gRPC requests cannot be protected"
-            }
-            InvalidRequest::BodyBroken => "the body is incomplete or malformed",
-            InvalidRequest::Http(message) => message,
-        },
+        Rejection::RequestInvalid(invalid) => invalid_request(*invalid),
         Rejection::CallerUnverified(reason) => match reason {
             TokenRejection::Missing => {
                 "the route's `scope` requires a Bearer token, but the request has none"
@@ -784,8 +765,8 @@ probe = { path = "/ask/{key}", executed = [200, "3xx"], settle = "2m" }
                 "PUT",
                 &[HOST, AUTH, "X-HTTP-Method-Override: post"],
                 None,
-                "rejected: 400 request-invalid (a method-override header selects a method that \
-                 requires a key)",
+                "rejected: 400 request-invalid (a method override cannot be used for an operation \
+                 that requires idempotency)",
             ),
             (
                 "GET",

@@ -356,7 +356,7 @@ pub(super) fn invalid_token_with_claims(reason: TokenRejection, policy: &Policy)
     }
 }
 
-pub(super) fn invalid_request(reason: InvalidRequest) -> &'static str {
+pub(crate) fn invalid_request(reason: InvalidRequest) -> &'static str {
     match reason {
         InvalidRequest::HopByHopAbuse => {
             "Connection must not list an end-to-end header such as Host, Content-Type or \
