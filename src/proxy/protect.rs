@@ -212,7 +212,7 @@ async fn wait_to_identify(
     };
 
     context
-        .wait_for_upstream(context.route(), wait, need, max_wait, access)
+        .wait_for_upstream(wait, need, max_wait, access)
         .await
 }
 
@@ -274,7 +274,7 @@ async fn bypass(operation: &Operation<'_>, access: &mut AccessLog) -> Result<Rep
     let context = operation.context;
 
     // The request counts towards the route's `max_executions` until this function returns.
-    let _permit = context.route_permit(operation.route)?;
+    let _permit = context.route_permit()?;
 
     context.proxy.observations.record_bypass();
     operation.metrics().record(RouteEvent::Bypassed);

@@ -165,10 +165,11 @@ impl RequestContext {
         inbound.rewrite(&self.proxy, &self.config, head, inbound, kind)
     }
 
-    /// Takes one of the `max_executions` permits of `route`: for an execution, a `forward-auth` or
+    /// Takes one of the `max_executions` permits of the route: for an execution, a `forward-auth` or
     /// `replay.authorize` request, a probe, or a request that bypasses the store. Without a limit,
     /// these could use up the upstream connections or memory of other routes.
-    pub(super) fn route_permit(&self, route: &Route) -> Result<RoutePermit, Overload> {
+    pub(super) fn route_permit(&self) -> Result<RoutePermit, Overload> {
+        let route = self.route();
         self.proxy
             .execution_limiter
             .try_acquire(&route.name, route.policy.max_executions)

@@ -203,7 +203,7 @@ async fn start_observer(
                 access.set_no_caller();
             }
 
-            let (observed_upload, body) = ObservedUpload::new(upload, context, route);
+            let (observed_upload, body) = ObservedUpload::new(upload, context);
             let request = PendingRequest { identity, body };
             (observed_upload.boxed_unsync(), Ok(request))
         }

@@ -19,7 +19,7 @@ use oncegate_core::{
         policy::{AuthorizeRequest, Mode, Written},
         record::response::ECHO_HASH_HEADER,
     },
-    routes::{Route, canonical},
+    routes::canonical,
 };
 use tokio::time::{Instant, timeout};
 use url::Url;
@@ -195,7 +195,6 @@ fn redirect_target(head: &response::Parts, endpoint: &AuthorizeRequest) -> Optio
 /// same way as a protected request.
 pub(super) fn build(
     context: &RequestContext,
-    policy: &Policy,
     caller_headers: &HeaderMap,
     endpoint: &AuthorizeRequest,
 ) -> Result<request::Parts, AuthError> {
@@ -205,6 +204,7 @@ pub(super) fn build(
         inbound,
         ..
     } = context;
+    let policy = &context.route().policy;
     let cannot_forward = || AuthError::failed("the client's credentials cannot be forwarded");
 
     let head = with_credentials(&inbound.parts, caller_headers, policy, endpoint)
@@ -276,7 +276,6 @@ pub(super) fn label_as_json(head: &mut request::Parts) -> Result<(), header::Max
 /// Fails if there is no response or only a 1xx, or if a needed body is truncated or too large.
 pub(super) async fn send(
     context: &RequestContext,
-    route: &Route,
     kind: LookupKind,
     destination: &Destination,
     request: Request<Bytes>,
@@ -286,17 +285,10 @@ pub(super) async fn send(
     let response_timeout = context.config.upstream.settings().response_timeout;
     let _running = context.proxy.observations.calls.start();
     let request = Box::new(request.map(body::full));
-    let call = call_upstream(
-        context,
-        &route.name,
-        destination,
-        request,
-        body_limit,
-        needs_body,
-    );
+    let call = call_upstream(context, destination, request, body_limit, needs_body);
 
     let guard = DropGuard::new(Instant::now(), |started| {
-        record_abandoned(context, route, kind, started);
+        record_abandoned(context, kind, started);
     });
     let result = tokio::select! {
         result = timeout(response_timeout, call) => result.unwrap_or(Err(AuthError::TimedOut)),
@@ -308,7 +300,8 @@ pub(super) async fn send(
 
 /// Counts a slow lookup as timed out if its request is dropped. HTTP/2 clients that give up before
 /// `upstream.response_timeout` would otherwise hide a frozen upstream from the report.
-fn record_abandoned(context: &RequestContext, route: &Route, kind: LookupKind, started: Instant) {
+fn record_abandoned(context: &RequestContext, kind: LookupKind, started: Instant) {
+    let route = context.route();
     if started.elapsed() >= SLOW_CALL && route.policy.mode == Mode::Enforce {
         let cause = Fault::ApiSlow
             .because("was still running when the client left")
@@ -322,7 +315,6 @@ fn record_abandoned(context: &RequestContext, route: &Route, kind: LookupKind, s
 
 async fn call_upstream(
     context: &RequestContext,
-    route: &RouteName,
     destination: &Destination,
     request: Box<Request<RequestBody>>,
     body_limit: u64,
@@ -330,7 +322,7 @@ async fn call_upstream(
 ) -> Result<AuthResponse, AuthError> {
     let upstream = &context.config.upstream;
     let permit = upstream
-        .acquire_permit(context.config.permit_share(route))
+        .acquire_permit(context.config.permit_share(&context.route().name))
         .await
         .ok_or(AuthError::Overloaded)?;
 

@@ -131,13 +131,9 @@ impl ClaimGuard {
         }
     }
 
-    pub(super) fn ensure_permit(
-        &mut self,
-        context: &RequestContext,
-        route: &Route,
-    ) -> Result<(), Overload> {
+    pub(super) fn ensure_permit(&mut self, context: &RequestContext) -> Result<(), Overload> {
         if self.permit.is_none() {
-            self.permit = Some(context.route_permit(route)?);
+            self.permit = Some(context.route_permit()?);
         }
         Ok(())
     }

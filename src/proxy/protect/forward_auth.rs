@@ -71,8 +71,7 @@ pub(super) async fn look_up(
         }
     };
 
-    let mut head = auth_request::build(context, &route.policy, headers, &settings.request)
-        .map_err(no_response)?;
+    let mut head = auth_request::build(context, headers, &settings.request).map_err(no_response)?;
     negotiate_body(&mut head, settings).map_err(no_response)?;
 
     // An ID that was obtained without credentials, such as "guest", does not distinguish callers.
@@ -97,14 +96,13 @@ pub(super) async fn look_up(
     if context.config.upstream.is_down_for(destination) {
         return Err(Rejection::UpstreamUnreachable);
     }
-    let _permit = context.route_permit(route).map_err(Rejection::Overloaded)?;
+    let _permit = context.route_permit().map_err(Rejection::Overloaded)?;
 
     let needs_body =
         |status: StatusCode| is_denial(status) || (status.is_success() && reads_body(settings));
     let sent_at = BootTime::now();
     let result = auth_request::send(
         context,
-        route,
         LookupKind::ForwardAuth,
         destination,
         Request::from_parts(head, body.into()),

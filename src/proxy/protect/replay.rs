@@ -116,17 +116,17 @@ async fn authorize_when_up(
     mut wait: WaitState,
     access: &mut AccessLog,
 ) -> Result<Authorization, ProxyError> {
-    let Operation { context, route, .. } = *operation;
+    let context = operation.context;
     let upstream = &context.config.upstream;
     let log = access.call_log();
 
     loop {
         while !wait.access(upstream).meets(UpstreamNeed::Up) {
             wait = context
-                .wait_for_upstream(route, wait, UpstreamNeed::Up, Duration::MAX, access)
+                .wait_for_upstream(wait, UpstreamNeed::Up, Duration::MAX, access)
                 .await?;
         }
-        let _permit = context.route_permit(route)?;
+        let _permit = context.route_permit()?;
 
         let started = Instant::now();
         let result = authorize(operation, &wait.destination(upstream), endpoint, &log).await;
@@ -149,14 +149,13 @@ async fn authorize(
     log: &CallLog,
 ) -> Result<Authorization, ProxyError> {
     let Operation { context, route, .. } = *operation;
-    let head = auth_request::build(context, &route.policy, operation.request.headers, endpoint)
+    let head = auth_request::build(context, operation.request.headers, endpoint)
         .map_err(|error| report_failure(endpoint, &error, log))?;
 
     let is_denial = |status: StatusCode| status >= StatusCode::BAD_REQUEST;
     let body_limit = route.policy.max_response_body;
     let response = auth_request::send(
         context,
-        route,
         LookupKind::ReplayAuthorize,
         destination,
         Request::from_parts(head, Bytes::new()),

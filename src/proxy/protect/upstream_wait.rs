@@ -5,10 +5,7 @@
 use std::{pin::pin, sync::Arc, time::Duration};
 
 use futures_util::FutureExt;
-use oncegate_core::{
-    idempotency::{Rejection, protocol::acquire::UpstreamNeed},
-    routes::Route,
-};
+use oncegate_core::idempotency::{Rejection, protocol::acquire::UpstreamNeed};
 use tokio::time::{Instant, timeout};
 
 use crate::{
@@ -27,7 +24,6 @@ impl RequestContext {
     /// has no time left, a limit forbids waiting, or the client closes its connection.
     pub(super) async fn wait_for_upstream(
         &self,
-        route: &Route,
         before: WaitState,
         need: UpstreamNeed,
         max_wait: Duration,
@@ -54,7 +50,7 @@ impl RequestContext {
             biased;
             () = self.proxy.shutdown.reached(Phase::Draining) => Err(Rejection::Draining),
             () = self.client.closed() => Err(Rejection::UpstreamUnreachable),
-            result = self.wait_in_queue(availability, route, arrived, need, max_wait) => result,
+            result = self.wait_in_queue(availability, arrived, need, max_wait) => result,
         };
         access.timings.waited += started.elapsed();
 
@@ -68,7 +64,6 @@ impl RequestContext {
     async fn wait_in_queue(
         &self,
         availability: &Arc<Availability>,
-        route: &Route,
         arrived: Instant,
         need: UpstreamNeed,
         max_wait: Duration,
@@ -90,7 +85,7 @@ impl RequestContext {
         };
         let waiter = proxy.in_flight.count_waiter(config.settings.waiters);
         let _waiter = waiter.ok_or_else(limit_reached)?;
-        let _gauge = GaugeGuard::increment(&config.route_metrics(route).waiting);
+        let _gauge = GaugeGuard::increment(&config.route_metrics(self.route()).waiting);
 
         tokio::select! {
             state = timeout(max_wait, waiting) => Ok(state.unwrap_or(WaitState::Resumed)),

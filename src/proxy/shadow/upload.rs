@@ -8,10 +8,7 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use http_body::{Frame, SizeHint};
-use oncegate_core::{
-    idempotency::shadow::{self, BodyHasher, Buffering},
-    routes::Route,
-};
+use oncegate_core::idempotency::shadow::{self, BodyHasher, Buffering};
 use tokio::sync::oneshot;
 
 use crate::{
@@ -53,10 +50,9 @@ impl<U: Upload> ObservedUpload<U> {
     pub(super) fn new(
         body: U,
         context: &RequestContext,
-        route: &Route,
     ) -> (Self, oneshot::Receiver<ObservedBody>) {
         let (sender, receiver) = oneshot::channel();
-        let policy = &route.policy;
+        let policy = &context.route().policy;
 
         let key_needs_body = policy.key.has_body_field() || policy.key.has_request_hash();
         let buffering = if key_needs_body || policy.scope.reads_body() {

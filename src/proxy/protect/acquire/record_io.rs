@@ -187,7 +187,7 @@ impl<'a> RecordIo<'a> {
         // takeover that got no permit would have to restore the record. That write would reset the
         // record's age, from which `probe.settle` and the retention are measured.
         if replaces != Replaces::Nothing {
-            guard.ensure_permit(context, route)?;
+            guard.ensure_permit(context)?;
         }
 
         if replaces == Replaces::ProbedUnknown {
@@ -271,8 +271,7 @@ impl<'a> RecordIo<'a> {
         held: &mut HeldClaim,
         key_quota: &mut KeyQuota,
     ) -> Result<ClaimKind, Overload> {
-        let Operation { context, route, .. } = *self.operation;
-        held.guard.ensure_permit(context, route)?;
+        held.guard.ensure_permit(self.operation.context)?;
 
         let quota_before = mem::replace(key_quota, KeyQuota::Exempt);
         let is_new_operation = matches!(held.replaces, Replaces::Nothing | Replaces::Completed);
@@ -395,11 +394,11 @@ impl<'a> RecordIo<'a> {
         self.waiting = None;
         self.probe_guard = None;
 
-        let Operation { context, route, .. } = *self.operation;
+        let context = self.operation.context;
         let before = mem::replace(wait, WaitState::Blocked);
 
         match context
-            .wait_for_upstream(route, before, need, max_wait, access)
+            .wait_for_upstream(before, need, max_wait, access)
             .await
         {
             Ok(after) => {
@@ -437,7 +436,7 @@ impl<'a> RecordIo<'a> {
         wait: &WaitState,
         access: &mut AccessLog,
     ) -> Event {
-        let _permit = match self.operation.context.route_permit(self.operation.route) {
+        let _permit = match self.operation.context.route_permit() {
             Ok(permit) => permit,
             Err(limit) => return Event::Probed(ProbeOutcome::Overloaded(limit)),
         };
