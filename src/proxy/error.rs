@@ -296,7 +296,7 @@ fn response_truncated(
 impl RequestContext {
     /// Serializes `problem` for this request's client and route.
     pub(super) fn problem_response(&self, problem: Problem) -> Response<Body> {
-        let error_json = self.route().policy.error_json.as_ref();
+        let error_json = self.route().policy.error_json.as_deref();
         problem.into_response(self.problem_format, error_json, &self.config.settings)
     }
 
@@ -306,7 +306,10 @@ impl RequestContext {
         upload: &mut impl Upload,
         access: &mut AccessLog,
     ) -> impl Future<Output = Reply> {
-        let (request, error_json) = (&self.inbound.parts, self.route().policy.error_json.as_ref());
+        let (request, error_json) = (
+            &self.inbound.parts,
+            self.route().policy.error_json.as_deref(),
+        );
         problem_reply(problem, &self.config, error_json, request, upload, access)
     }
 }

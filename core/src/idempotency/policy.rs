@@ -556,7 +556,7 @@ pub struct Policy {
     /// The status for a retry that can be neither executed nor replayed: 409 or 504.
     pub conflict_status: StatusCode,
     /// The body of the route's problems, in place of a problem document.
-    pub error_json: Option<JsonTemplate>,
+    pub error_json: Option<Written<JsonTemplate>>,
     /// The largest protected request body, in bytes.
     pub max_request_body: u64,
     /// The largest response body that is stored for replay, in bytes.

@@ -160,6 +160,7 @@ pub(in crate::config) struct Rules {
     pub(in crate::config) conflict_status: Located<ConflictStatus>,
     /// [Template](json-templates.md#errors) that replaces the body of oncegate's errors, such as
     /// `{ code = 1, error = "{detail}" }`.
+    #[schemars(extend("x-text" = "value"))]
     pub(in crate::config) error_json: JsonTable,
     /// Maximum body size of a protected request. A larger request gets 413.
     #[schemars(extend("default" = "32MiB"))]
@@ -348,6 +349,7 @@ pub(in crate::config) struct Probe {
     pub(in crate::config) fetch: Located<Option<ProbePath>>,
     /// [Template](json-templates.md#probes) that is replayed instead of the element, such as
     /// `{ id = "{result:/id}" }`.
+    #[schemars(extend("x-text" = "value"))]
     pub(in crate::config) response: JsonTable,
     /// Status of the replay, from 200 to 203. With `0`, it has the status of the probe's response.
     /// With 201, its `Location` is the path of `fetch`.

@@ -4,7 +4,7 @@
 use oncegate_core::idempotency::{
     FieldSource,
     policy::{
-        Policy,
+        Policy, Written,
         json_template::{JsonTemplate, TemplateError},
         probe_plan::Placeholder,
     },
@@ -64,9 +64,7 @@ fn warn_of_unknown_names(
 
     let is_word = |name: &str| !name.contains([' ', '\n', '"', '(', '{', '}']);
     if let Some(text) = value.as_str()
-        && let Some(name) = text
-            .strip_prefix('{')
-            .and_then(|rest| rest.strip_suffix('}'))
+        && let Some(name) = text.strip_circumfix('{', '}')
         && !name.is_empty()
         && is_word(name)
         && template.slots().iter().all(|slot| slot.name != name)
@@ -93,7 +91,10 @@ fn restrict(
     }
 }
 
-pub(super) fn resolve_error_json(table: &JsonTable, sink: &mut Sink) -> Option<JsonTemplate> {
+pub(super) fn resolve_error_json(
+    table: &JsonTable,
+    sink: &mut Sink,
+) -> Option<Written<JsonTemplate>> {
     if !table.is_set() {
         return None;
     }
@@ -102,10 +103,13 @@ pub(super) fn resolve_error_json(table: &JsonTable, sink: &mut Sink) -> Option<J
     let is_allowed = |placeholder: &Placeholder| matches!(placeholder, Placeholder::Parameter(_));
     let allowed = "`error_json` takes only `{detail}` and `{type}`";
     restrict(&template, table, is_allowed, allowed, sink);
-    Some(template)
+    Some(sink.written(template, &table.0.span))
 }
 
-pub(super) fn resolve_probe_response(table: &JsonTable, sink: &mut Sink) -> Option<JsonTemplate> {
+pub(super) fn resolve_probe_response(
+    table: &JsonTable,
+    sink: &mut Sink,
+) -> Option<Written<JsonTemplate>> {
     if !table.is_set() {
         return None;
     }
@@ -116,7 +120,7 @@ pub(super) fn resolve_probe_response(table: &JsonTable, sink: &mut Sink) -> Opti
     let allowed = "`probe.response` takes only `{result:/POINTER}`, and `{result:}` for the whole \
                    element; `replay.echo` copies an `id` from the retry";
     restrict(&template, table, is_allowed, allowed, sink);
-    Some(template)
+    Some(sink.written(template, &table.0.span))
 }
 
 /// Checks the placeholders of the lookup of `policy`, which was built from `rules`.

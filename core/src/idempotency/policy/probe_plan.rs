@@ -63,7 +63,7 @@ pub struct Search {
     /// the element that was found.
     pub fetch: Option<Written<ProbePath>>,
     /// `probe.response`: what is replayed instead of the element, with values from it.
-    pub response: Option<JsonTemplate>,
+    pub response: Option<Written<JsonTemplate>>,
 }
 
 /// One request of a probe.

@@ -11,7 +11,7 @@ use crate::support::{
 };
 
 /// The text settings. Each `@` stands for a reference to a value of the setting's own.
-const CONCEALED: [(&str, &str); 22] = [
+const CONCEALED: [(&str, &str); 24] = [
     ("path", "'/@'"),
     ("host", "'@'"),
     ("when", "['header:@=@', '!query:@']"),
@@ -34,12 +34,14 @@ const CONCEALED: [(&str, &str); 22] = [
     ("reference", "['json:/@']"),
     ("replay.authorize", "'GET /me?app=@'"),
     ("replay.echo", "'json:/@'"),
+    ("error_json.app", "'@'"),
+    ("probe.response.app", "'@'"),
 ];
 
 /// The other settings that take a string, apart from choices, durations and sizes. The reference
 /// says that their values can be printed.
 const PRINTED: &str = "name methods key.pattern forward_auth.body probe.upstream probe.results \
-    probe.timestamp probe.total probe.response probe.executed probe.not_executed error_json \
+    probe.timestamp probe.total probe.executed probe.not_executed \
     outcome.store outcome.release outcome.unknown outcome.release_if outcome.unknown_if \
     replay.drop_headers replay.keep_headers";
 
@@ -80,9 +82,9 @@ fn every_text_setting_is_either_concealed_or_known_to_be_printed() {
     assert!(unlisted.is_empty(), "{unlisted:?}");
 }
 
-/// One route with every text setting but `omitted`, whose values end in `suffix`.
+/// One route with every text setting but those `omitted`, whose values end in `suffix`.
 struct Sweep {
-    omitted: &'static str,
+    omitted: [&'static str; 2],
     suffix: &'static str,
 }
 
@@ -100,7 +102,7 @@ impl Sweep {
             .to_owned();
 
         for (index, (key, text)) in CONCEALED.into_iter().enumerate() {
-            if key != self.omitted {
+            if !self.omitted.contains(&key) {
                 fs::write(base.dir().join(index.to_string()), self.value(key)).unwrap();
                 let text = text.replace('@', &format!("${{file:{index}}}"));
                 route += &format!("{key} = {text}\n");
@@ -123,7 +125,7 @@ impl Sweep {
             "caller_headers.exclude",
             "fingerprint.headers",
         ] {
-            if setting != self.omitted {
+            if !self.omitted.contains(&setting) {
                 headers.push((self.value(setting), "1".to_owned()));
             }
         }
@@ -214,10 +216,15 @@ impl Sweep {
 
 #[test]
 fn no_output_has_the_value_of_a_text_setting() {
-    for (omitted, suffix) in [
-        ("key.header", ""),
-        ("key.sources", ""),
-        ("key.header", "-long-enough"),
+    const FETCH: &str = "/get/1?api_key=${file:17}";
+    const RESPONSE: &str = r#"a retry would get 200 {"app":"${file:23}"}"#;
+
+    // A route has only one of `key.header` and `key.sources`, and one of `fetch` and `response`.
+    for (omitted, suffix, replay) in [
+        (["key.header", "probe.response.app"], "", FETCH),
+        (["key.sources", "probe.response.app"], "", FETCH),
+        (["key.header", "probe.response.app"], "-long-enough", FETCH),
+        (["key.header", "probe.fetch"], "-long-enough", RESPONSE),
     ] {
         let sweep = Sweep { omitted, suffix };
         let output = sweep.served(&sweep.config(&sweep.api()));
@@ -226,13 +233,39 @@ fn no_output_has_the_value_of_a_text_setting() {
             "probe POST /find?api_key=${file:14}&stamp={stamp}",
             r#"/find?api_key=${file:14}&stamp=done {"app":"${file:15}"}"#,
             r#"expected "${file:16}""#,
-            "/get/1?api_key=${file:17}",
+            r#"error_json {"app":"${file:22}"}"#,
+            replay,
         ] {
             assert!(output.contains(expected), "{expected}: {output}");
         }
         let leaks = output.lines().filter(|line| line.contains(CANARY));
         assert_eq!(Vec::from_iter(leaks), [""; 0]);
     }
+}
+
+#[test]
+fn explain_prints_a_value_that_looks_like_a_placeholder_as_it_is_sent() {
+    let upstream = Upstream::payments();
+    let config = Proxy::builder(&upstream).defaults(
+        "unknown = 'probe'\n\
+         probe = { path = '/rpc', match.'/a' = '{key}', \
+         body = { a = '{json:/a}', app = '${APP:-x}', key = '{key}' } }",
+    );
+    config.write();
+
+    let request = [
+        "explain",
+        "POST",
+        "/",
+        "--probe",
+        "--data",
+        r#"{"a":"{key}"}"#,
+    ];
+    let headers = ["-HIdempotency-Key: k", "-HAuthorization: Bearer a"];
+    let output = run_cli_in(config.dir(), &[&request[..], &headers].concat());
+
+    let body = r#"/rpc {"a":"{key}","app":"${APP}","key":"k"}"#;
+    assert!(output.stdout.contains(body), "{}", output.stdout);
 }
 
 #[test]
