@@ -30,6 +30,11 @@ const OPERATION_MEMBERS: [&str; 6] = [
 /// Stands for the value of one placeholder in a target. It needs no escape.
 const MARK: &str = "~placeholder~";
 
+const BODY_HINT: &str = "write the name or the query of a read in its place, and pass the client's \
+    values in other members of the body";
+const PATH_HINT: &str = "move it to `probe.body`; if your API needs it in the URL, probe by GET, or \
+    let a lookup service (`probe.upstream`) build that URL from the body";
+
 /// Checks `policy`, which was built from `rules`. `when` has the conditions of its route.
 pub(super) fn check(rules: &Rules, when: &[Written<Condition>], policy: &Policy, sink: &mut Sink) {
     let lookup = policy.scope.forward_auth.as_ref();
@@ -86,7 +91,7 @@ impl<'a> Selectors<'a> {
         } in body.slots()
         {
             if self.is_at(pointer) || self.is_read_by(placeholder) {
-                reject(name, span, sink);
+                reject(name, span, BODY_HINT, sink);
             }
         }
     }
@@ -110,7 +115,7 @@ impl<'a> Selectors<'a> {
                 || is_in_selector
                 || self.is_read_by(placeholder)
             {
-                reject(name, span, sink);
+                reject(name, span, PATH_HINT, sink);
             }
         }
     }
@@ -161,9 +166,7 @@ fn selects_endpoint(placeholder: &Placeholder, path: &str) -> bool {
     }
 }
 
-fn reject(name: &str, span: &Option<Span>, sink: &mut Sink) {
+fn reject(name: &str, span: &Option<Span>, hint: &str, sink: &mut Sink) {
     let message = format!("`{{{name}}}` would let a client choose what this request does");
-    let hint = "write the name or the query of a read in its place, and pass the client's values \
-                in other members of the body";
     sink.error(span.clone(), message).hint(hint);
 }

@@ -280,6 +280,30 @@ fn client_cannot_choose_the_operation_in_the_url_or_another_field() {
 }
 
 #[test]
+fn refusal_of_a_field_in_the_path_names_probes_that_are_accepted() {
+    let api = api();
+    let check = |path: &str, settings: &str| {
+        let route = ROUTE.replace(r#"probe.path = "/rpc""#, &format!("probe.path = '{path}'"));
+        let config = Proxy::builder(&api).route(&format!("{route}{settings}"));
+        config.write();
+        run_cli_in(config.dir(), &["check"])
+    };
+
+    let errors = check("/accounts/{json:/account}/search", "probe.body.a = 1").stderr;
+    assert!(errors.contains("probe by GET"), "{errors}");
+    assert!(errors.contains("`probe.upstream`"), "{errors}");
+
+    let by_service = "probe.upstream = 'http://127.0.0.1:9'\nprobe.body.a = '{json:/account}'";
+    for (path, settings) in [
+        ("/accounts/{json:/account}/search", ""),
+        ("/search", by_service),
+    ] {
+        let output = check(path, settings);
+        assert_eq!(output.code, 0, "{}", output.stderr);
+    }
+}
+
+#[test]
 fn explain_shows_the_body_without_secrets() {
     let api = api();
     let body = "probe.body = { action = 'find', token = '{json:/token}', app = '${file:app}' }";
