@@ -180,6 +180,7 @@ impl Canonicalizer<'_> {
         self.expect(b'[')?;
         self.out.push(b'[');
 
+        let ignores_each_element = ignored.has_each_element();
         let mut index = 0;
         self.skip_whitespace();
         let mut has_more = self.rest.first() != Some(&b']');
@@ -189,7 +190,7 @@ impl Canonicalizer<'_> {
             self.read_value(&ignored_in_element)?;
             if ignored_in_element.has_value() {
                 self.out.truncate(start);
-                if ignored.has_each_element() {
+                if ignores_each_element {
                     self.out.push(b'n');
                 }
             }

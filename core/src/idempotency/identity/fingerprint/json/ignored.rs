@@ -32,6 +32,10 @@ impl<'p> Ignored<'p> {
 
     /// An index has no sign or leading zero (RFC 6901 §4), so `007` can only be a member name.
     pub(super) fn element(&self, index: usize) -> Self {
+        // Most routes ignore nothing, so no index needs to be formatted.
+        if self.groups.is_empty() {
+            return self.child(&[]);
+        }
         self.child(&[index.format_into(&mut NumBuffer::new()).as_bytes(), b"*"])
     }
 
