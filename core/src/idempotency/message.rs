@@ -34,6 +34,10 @@ use self::{
 /// The longest value, in bytes before decoding.
 pub(super) const MAX_VALUE_BYTES: usize = 1 << 20;
 
+/// The longest value that a pattern in `when` is tested against. Any client can send one, and it
+/// may be tested for each route of its path.
+pub(crate) const MAX_MATCHED_BYTES: usize = 64 << 10;
+
 /// Frozen: see `docs/upgrading.md`.
 const UTF8_BYTE_ORDER_MARK: &[u8] = b"\xEF\xBB\xBF";
 
@@ -69,7 +73,7 @@ pub enum ExtractError {
     #[error("the Connection header would remove a header that it depends on")]
     HopByHop,
     /// Only `routes::when` limits the value for a pattern, and returns this error.
-    #[error("it is longer than 64 KiB, the limit for a pattern")]
+    #[error("it is longer than {} KiB, the limit for a pattern", MAX_MATCHED_BYTES >> 10)]
     TooLongForPattern,
     /// The body has a content coding or an unsupported charset.
     #[error("the body is compressed or uses an unsupported charset")]

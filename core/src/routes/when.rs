@@ -22,22 +22,21 @@
 //! If only shadow routes might protect or reject it, the request is forwarded, and the rejection is
 //! only reported.
 
-use std::{cmp::Reverse, sync::Arc};
+use std::{
+    cmp::Reverse,
+    sync::{Arc, LazyLock},
+};
 
 use super::{Candidates, Route, Routed};
 use crate::idempotency::{
     Admission, FieldSource, InvalidRequest, Message, PassthroughReason, Rejection, RequestHead,
     message::{
-        ExtractError,
+        ExtractError, MAX_MATCHED_BYTES,
         fields::Fields,
         request::{connection_may_list, is_same_name},
     },
     policy::{Mode, Written, condition::Condition},
 };
-
-/// The longest value that a pattern in `when` is tested against. Any client can send one, and it
-/// may be tested for each route of its path.
-const MAX_MATCHED_BYTES: usize = 64 << 10;
 
 /// Why a condition did not hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -218,8 +217,13 @@ const UNDECIDED_BODY: &str = "its operation cannot be determined, because a fiel
      repeated, not text, inside an array or left to a DTD, or the body is malformed, compressed, \
      too large or in another format";
 
-const UNDECIDED_PATTERN: &str = "its operation cannot be determined, because a field that names it \
-     is longer than 64 KiB, the limit for a pattern";
+static UNDECIDED_PATTERN: LazyLock<String> = LazyLock::new(|| {
+    format!(
+        "its operation cannot be determined, because a field that names it is longer than {} KiB, \
+         the limit for a pattern",
+        MAX_MATCHED_BYTES >> 10
+    )
+});
 
 /// Returns why a request is invalid if some of its `failed` conditions are undecided.
 fn undecided_cause(failed: &[FailedCondition<'_>]) -> InvalidRequest {
@@ -231,7 +235,7 @@ fn undecided_cause(failed: &[FailedCondition<'_>]) -> InvalidRequest {
         return InvalidRequest::HopByHopAbuse;
     }
     if has_cause(ExtractError::TooLongForPattern) {
-        return InvalidRequest::Http(UNDECIDED_PATTERN);
+        return InvalidRequest::Http(&UNDECIDED_PATTERN);
     }
 
     // A field of the body may be undecided only because the body has not been read.
