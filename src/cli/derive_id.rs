@@ -14,6 +14,15 @@ use oncegate_core::idempotency::{
 use super::{error::CliError, input};
 use crate::{app::ListenAddress, config::Settings, tls};
 
+/// What the command line says about a request.
+pub(super) struct Arguments<'a> {
+    pub(super) headers: HeaderMap,
+    pub(super) query: &'a str,
+    pub(super) data: Option<&'a str>,
+    pub(super) client_cert: Option<&'a Path>,
+    pub(super) identity: Option<&'a str>,
+}
+
 /// The parts of a request that can identify its caller.
 pub(super) struct GivenRequest<'s> {
     pub(super) settings: &'s Settings,
@@ -33,16 +42,8 @@ pub(super) struct Identity {
 }
 
 impl<'s> GivenRequest<'s> {
-    /// The last three arguments are `--data`, `--client-cert` and `--identity`. The peer is trusted
-    /// if any can be, and otherwise local.
-    pub(super) fn new(
-        settings: &'s Settings,
-        headers: HeaderMap,
-        query: &str,
-        data: Option<&str>,
-        client_cert: Option<&Path>,
-        identity: Option<&str>,
-    ) -> Result<Self, CliError> {
+    /// Reads the files that `args` name. The peer is trusted if any can be, and otherwise local.
+    pub(super) fn new(settings: &'s Settings, args: Arguments<'_>) -> Result<Self, CliError> {
         let proxy = &settings.proxy;
         let peer = match proxy.listen {
             ListenAddress::Tcp(_) if proxy.trusted_proxies.is_empty() => PeerKind::Local,
@@ -51,13 +52,13 @@ impl<'s> GivenRequest<'s> {
 
         Ok(Self {
             settings,
-            received: ReceivedRequest::of_headers(headers, peer, &proxy.trusted_headers),
-            body: data.map(input::read_body).transpose()?.unwrap_or_default(),
-            query: query.to_owned(),
+            received: ReceivedRequest::of_headers(args.headers, peer, &proxy.trusted_headers),
+            body: args.data.map_or(Ok(Vec::new()), input::read_body)?,
+            query: args.query.to_owned(),
             credentials: VerifiedIdentity {
                 token: None,
-                certificate: client_cert.map(read_certificate_name).transpose()?,
-                upstream: identity.map(UpstreamIdentity::new),
+                certificate: args.client_cert.map(read_certificate_name).transpose()?,
+                upstream: args.identity.map(UpstreamIdentity::new),
             },
         })
     }

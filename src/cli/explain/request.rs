@@ -6,7 +6,7 @@ use oncegate_core::idempotency::{CancelHeader, RequestHead};
 use super::Args;
 use crate::{
     cli::{
-        derive_id::{GivenRequest, parse_headers},
+        derive_id::{Arguments, GivenRequest, parse_headers},
         error::CliError,
     },
     config::Settings,
@@ -49,19 +49,20 @@ impl<'s> ExplainRequest<'s> {
             (None, None) => String::new(),
         };
 
+        let cancel = CancelHeader::take(&mut headers, &settings.proxy.key_headers);
+        let arguments = Arguments {
+            headers,
+            query: uri.query().unwrap_or_default(),
+            data: args.data.as_deref(),
+            client_cert: args.client_cert.as_deref(),
+            identity: args.identity.as_deref(),
+        };
         Ok(Self {
             method,
             authority,
             target: path_and_query.clone(),
-            cancel: CancelHeader::take(&mut headers, &settings.proxy.key_headers),
-            given: GivenRequest::new(
-                settings,
-                headers,
-                uri.query().unwrap_or_default(),
-                args.data.as_deref(),
-                args.client_cert.as_deref(),
-                args.identity.as_deref(),
-            )?,
+            cancel,
+            given: GivenRequest::new(settings, arguments)?,
         })
     }
 

@@ -17,7 +17,7 @@ use crate::{
     cli::{
         admin_client::AdminClient,
         config_lookup,
-        derive_id::{self, GivenRequest},
+        derive_id::{self, Arguments, GivenRequest},
         output,
     },
     config::{Flags, Settings},
@@ -162,15 +162,14 @@ impl RecordSelector {
             return Err(CliError::usage(message));
         }
 
-        let headers = derive_id::parse_headers(&self.caller, "--caller number")?;
-        let request = GivenRequest::new(
-            settings,
-            headers,
-            self.query.as_deref().unwrap_or_default(),
-            self.data.as_deref(),
-            self.client_cert.as_deref(),
-            self.identity.as_deref(),
-        )?;
+        let arguments = Arguments {
+            headers: derive_id::parse_headers(&self.caller, "--caller number")?,
+            query: self.query.as_deref().unwrap_or_default(),
+            data: self.data.as_deref(),
+            client_cert: self.client_cert.as_deref(),
+            identity: self.identity.as_deref(),
+        };
+        let request = GivenRequest::new(settings, arguments)?;
 
         let mut record_ids = BTreeSet::new();
         let mut last_error = None;
