@@ -6,7 +6,7 @@ use std::{net::SocketAddr, process::Command};
 use serde_json::json;
 
 use crate::{
-    reverse_proxies::{LOCAL_CLIENT, ReverseProxy, STRANGER, haproxy_command},
+    reverse_proxies::{LOCAL_CLIENT, ReverseProxy, STRANGER},
     server::Server,
     support::{
         client::Req,
@@ -57,18 +57,7 @@ impl Front {
             Self::Nginx(lines) => ReverseProxy::nginx_location(&format!(
                 "location / {{ proxy_pass http://{target}; proxy_set_header Host $host; {lines} }}"
             )),
-            Self::Haproxy(lines) => ReverseProxy::start(|dir, address| {
-                let config = format!(
-                    "listen front
-                        bind {address}
-                        timeout connect 10s
-                        timeout client 10s
-                        timeout server 10s
-                        {lines}
-                        server next {target}\n"
-                );
-                haproxy_command(dir, &config)
-            }),
+            Self::Haproxy(lines) => ReverseProxy::haproxy_before(target, lines),
         }
     }
 }

@@ -4,7 +4,7 @@
 use std::{fs, net::SocketAddr};
 
 use crate::{
-    reverse_proxies::{ReverseProxy, STRANGER, haproxy_command},
+    reverse_proxies::{ReverseProxy, STRANGER},
     support::{port::ReservedPort, repo::read_repo_file},
     tools,
 };
@@ -49,21 +49,6 @@ fn private_site(file: &str, choice: Choice, allowed: &str) -> ReverseProxy {
         let page = format!("location = /connect {{ root {dir:?}; allow {allowed}; deny all; }}");
         let site = site(file, choice).replace("127.0.0.1:9000;", &format!("{address}; {page}"));
         tools::nginx(dir, &site)
-    })
-}
-
-fn relay(target: SocketAddr) -> ReverseProxy {
-    ReverseProxy::start(|dir, address| {
-        let config = format!(
-            "listen relay
-                bind {address}
-                mode tcp
-                timeout connect 10s
-                timeout client 10s
-                timeout server 10s
-                server next {target}\n"
-        );
-        haproxy_command(dir, &config)
     })
 }
 
@@ -137,7 +122,8 @@ fn relay_on_this_host_gives_what_it_gave_without_oncegate() {
             let proxy = nginx.oncegate().start();
 
             for target in [proxy.address().tcp(), nginx.port.address] {
-                assert_eq!(statuses(relay(target).port.address), NOBODY, "{file}");
+                let relay = ReverseProxy::haproxy_before(target, "mode tcp");
+                assert_eq!(statuses(relay.port.address), NOBODY, "{file}");
             }
         }
     }

@@ -145,17 +145,16 @@ impl ReverseProxy {
         })
     }
 
-    /// Runs HAProxy in front of `target`. It gives the client's address in the header `name`.
-    fn haproxy_load_balancer(target: SocketAddr, name: &str) -> Self {
+    /// Runs HAProxy in front of `target`, with `settings` for its mode.
+    pub(crate) fn haproxy_before(target: SocketAddr, settings: &str) -> Self {
         Self::start(|dir, address| {
             let config = format!(
                 "listen front
                     bind {address}
-                    mode http
+                    {settings}
                     timeout connect 10s
                     timeout client 10s
                     timeout server 10s
-                    option forwardfor header {name}
                     server next {target}\n"
             );
             haproxy_command(dir, &config)
@@ -223,7 +222,7 @@ impl ReverseProxy {
     }
 }
 
-pub(crate) fn haproxy_command(dir: &Path, config: &str) -> Command {
+fn haproxy_command(dir: &Path, config: &str) -> Command {
     fs::write(dir.join("haproxy.cfg"), config).unwrap();
 
     let mut haproxy = tools::command("haproxy");
@@ -476,7 +475,8 @@ fn connection_header_does_not_open_a_local_page_behind_a_listed_haproxy() {
             .oncegate()
             .set("server", "trusted_proxies = ['127.0.0.1']")
             .start();
-        let front = ReverseProxy::haproxy_load_balancer(proxy.address().tcp(), name);
+        let settings = format!("mode http\noption forwardfor header {name}");
+        let front = ReverseProxy::haproxy_before(proxy.address().tcp(), &settings);
 
         let options = ["-H", &format!("Connection: {name}")];
         assert_eq!(front.status_for(STRANGER, &options), "403", "{name}");
