@@ -269,7 +269,7 @@ fn parse_tree<'i>(text: &'i str, name: &str, layers: &ConfigSource) -> ParsedTre
 }
 
 fn without_byte_order_mark(text: &str) -> &str {
-    text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text)
+    text.trim_prefix(BYTE_ORDER_MARK)
 }
 
 /// Expands, checks and deserializes the tree. Returns `None` after an error that leaves no usable

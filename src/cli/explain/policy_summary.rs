@@ -170,10 +170,7 @@ fn probe_lines(plan: &ProbePlan) -> Vec<String> {
         verify: _,
     } = plan;
 
-    let service = match upstream {
-        Some(url) => format!(" at {url}"),
-        None => String::new(),
-    };
+    let service = upstream.as_ref().map_or_default(|url| format!(" at {url}"));
     let executed = list_or(executed, "none");
 
     let rule = match search {

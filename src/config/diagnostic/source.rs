@@ -129,7 +129,7 @@ impl Source {
             None => redacted.len(),
         };
         let text = &redacted[line_start..line_end];
-        let text = text.strip_suffix('\r').unwrap_or(text);
+        let text = text.trim_suffix('\r');
 
         // `floor_char_boundary` also limits an offset to the length of the line.
         let start = text.floor_char_boundary(span_start - line_start);

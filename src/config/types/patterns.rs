@@ -78,7 +78,7 @@ fn respell_wildcards(path: &str) -> String {
 }
 
 fn strip_brackets(segment: &str) -> Option<&str> {
-    segment.strip_prefix(['<', '['])?.strip_suffix(['>', ']'])
+    segment.strip_circumfix(['<', '['], ['>', ']'])
 }
 
 /// Respells a segment such as `<int:id>`, `<path:file>`, `[id]` or `[...rest]`, given the text
@@ -127,7 +127,7 @@ impl FromText for KeyPattern {
 
         // Only the last line of a regex error gives the cause. The earlier lines quote the pattern.
         let last_line = error.lines().next_back().unwrap_or_default();
-        let reason = last_line.strip_prefix("error: ").unwrap_or(last_line);
+        let reason = last_line.trim_prefix("error: ");
         Err(ParseError::new(format!(
             "the regular expression is not valid: {reason}"
         )))

@@ -49,7 +49,7 @@ pub(super) fn check(rules: &Rules, policy: &Policy, sink: &mut Sink) {
         sink.error(span.clone(), message).hint(hint);
     }
 
-    let probe_fields = policy.probe().map(request_fields).unwrap_or_default();
+    let probe_fields = policy.probe().map_or_default(request_fields);
     for field in probe_fields.iter().filter(|field| may_read(field, echo)) {
         let message = format!("the placeholder `{{{field}}}` can read the field in `replay.echo`");
         let hint = "a retry with a new value would probe for another operation; remove the \

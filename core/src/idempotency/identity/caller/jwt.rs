@@ -73,7 +73,7 @@ pub(super) fn stable_issuer(issuer: &str) -> &str {
 /// chooses another value, because the subject only selects a record, and a replay also needs the
 /// identical token.
 pub(super) fn parse_unverified(credential: &[u8]) -> Option<UnverifiedJwt> {
-    let unquoted = credential.strip_suffix(b"\"").unwrap_or(credential);
+    let unquoted = credential.trim_suffix(b"\"");
     let (scheme_and_header, rest) = split_first_part(unquoted)?;
     let (payload, signature) = split_first_part(rest)?;
     if !is_base64url(trim_padding(signature)) {
@@ -108,10 +108,7 @@ fn split_first_part(text: &[u8]) -> Option<(&[u8], &[u8])> {
 
 /// Removes Base64 padding, which some issuers add, such as AWS load balancers.
 fn trim_padding(part: &[u8]) -> &[u8] {
-    if let Some(unpadded) = part.strip_suffix(b"==") {
-        return unpadded;
-    }
-    part.strip_suffix(b"=").unwrap_or(part)
+    part.trim_suffix(b"=").trim_suffix(b"=")
 }
 
 /// Removes whatever precedes the first part of a token, such as `DPoP ` or `Token token="`.
@@ -120,7 +117,7 @@ fn without_scheme(text: &[u8]) -> Option<&[u8]> {
     let last_word = text.rsplit(is_delimiter).next()?;
 
     // Cookie values are often percent-encoded.
-    Some(last_word.strip_prefix(b"Bearer%20").unwrap_or(last_word))
+    Some(last_word.trim_prefix(b"Bearer%20"))
 }
 
 /// Returns the credentials after the case-insensitive `Bearer` scheme (RFC 6750 §2.1).

@@ -339,7 +339,7 @@ impl Canonicalizer<'_> {
 
 /// Returns what follows the number at the start of `text` (RFC 8259 §6).
 fn skip_number(text: &[u8]) -> Option<&[u8]> {
-    let unsigned = text.strip_prefix(b"-").unwrap_or(text);
+    let unsigned = text.trim_prefix(b"-");
 
     // No other digit can follow a leading zero.
     let mut rest = match unsigned {
