@@ -232,7 +232,6 @@ impl InboundHead {
             scheme: if self.is_encrypted { "https" } else { "http" },
             authority: &self.validated.authority,
             pseudonym: &proxy.pseudonym,
-            version: self.parts.version,
         };
 
         let added = self.add_local_hosts(&mut head.headers);

@@ -49,7 +49,6 @@ pub(crate) struct ClientHop<'a> {
     /// (HTTP/1.0).
     pub authority: &'a str,
     pub pseudonym: &'a Pseudonym,
-    pub version: Version,
 }
 
 /// How a request is forwarded.
@@ -119,13 +118,9 @@ fn accepts_trailers(headers: &HeaderMap) -> bool {
 
 /// Returns the `Upgrade` value to forward, or `None` if the request may not upgrade. `h2c` is left
 /// out, because the client could then send HTTP/2 requests that the proxy does not see.
-fn upgrade_header(
-    headers: &HeaderMap,
-    hop: &ClientHop<'_>,
-    kind: RequestKind,
-) -> Option<HeaderValue> {
+fn upgrade_header(headers: &HeaderMap, version: Version, kind: RequestKind) -> Option<HeaderValue> {
     let is_allowed = match kind {
-        RequestKind::Streamed { upgrade } => upgrade && hop.version == Version::HTTP_11,
+        RequestKind::Streamed { upgrade } => upgrade && version == Version::HTTP_11,
         RequestKind::Protected => false,
     };
     if !is_allowed {
@@ -168,13 +163,13 @@ pub(crate) fn rewrite_request(
     for name in headers.keys() {
         match *name {
             header::TE => own.accepts_trailers = accepts_trailers(headers),
-            header::UPGRADE => own.upgrade = upgrade_header(headers, hop, kind),
+            header::UPGRADE => own.upgrade = upgrade_header(headers, parts.version, kind),
             _ => {}
         }
     }
 
     remove_headers(headers, |name| must_remove(name, &own, hop, kind));
-    if hop.version == Version::HTTP_2 {
+    if parts.version == Version::HTTP_2 {
         convert_http2_values(headers)?;
     }
 

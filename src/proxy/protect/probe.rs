@@ -356,7 +356,6 @@ pub(crate) async fn run_for_operator(
         scheme: "http",
         authority,
         pseudonym: &pseudonym,
-        version: head.version,
     };
     let rewrite = &|head| headers::rewrite_request(head, &hop, RequestKind::Protected, api).ok();
 

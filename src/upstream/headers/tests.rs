@@ -98,7 +98,6 @@ impl Case {
             scheme: "http",
             authority: self.authority,
             pseudonym: &Pseudonym::new("proxy"),
-            version: self.version,
         };
         rewrite_request(head, &hop, self.kind, &self.settings)
     }

@@ -36,7 +36,6 @@ async fn forward(
         scheme: "http",
         authority: &authority,
         pseudonym: &Pseudonym::new("proxy"),
-        version: request.version(),
     };
 
     let (parts, body) = request.into_parts();

@@ -80,7 +80,6 @@ pub(crate) async fn look_up_stranger(
         scheme: "https",
         authority,
         pseudonym: &random_pseudonym(),
-        version: head.version,
     };
     let head = rewrite_request(head, &hop, RequestKind::Protected, api)?;
     let body = invented_body(lookup, head.headers.clone(), &token)?;
