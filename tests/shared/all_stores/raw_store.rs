@@ -40,7 +40,7 @@ impl<'a> RawStore<'a> {
             ),
             Self::Postgres(server) => lines(&server.sql(
                 "SELECT encode(id, 'hex'), encode(record, 'hex') FROM oncegate.records WHERE \
-                     record IS NOT NULL",
+                     record IS NOT NULL AND namespace NOT LIKE '%/status'",
             )),
             Self::Redis(redis) => {
                 let keys = redis_keys(redis);
@@ -172,7 +172,7 @@ impl<'a> RawStore<'a> {
                          'now() + %L, NULL, NULL, %L);', namespace, id, state, route, \
                          token, started_at,
                          lease_ends_at - written_at, expires_at - written_at, record)
-                     FROM oncegate.records ORDER BY id",
+                     FROM oncegate.records WHERE namespace NOT LIKE '%/status' ORDER BY id",
             ) + "\n")
                 .into(),
             Self::Redis(redis) => {
@@ -256,10 +256,10 @@ fn lines(text: &str) -> Vec<String> {
     text.lines().map(str::to_owned).collect()
 }
 
-/// Omits the counters, whose names are random.
+/// Omits the counters and the statuses, whose names are random.
 fn redis_keys(redis: &mut redis::Connection) -> Vec<String> {
     let mut keys: Vec<String> = redis.keys("*").unwrap();
-    keys.retain(|key| !key.contains(":counter:"));
+    keys.retain(|key| !key.contains(":counter:") && !key.contains(":{status}:"));
     keys.sort();
     keys
 }

@@ -84,7 +84,8 @@ postgres_restored() {
     local old
     old=$(compose exec -T postgres psql --list </dev/null | grep -o 'replaced_[0-9_]*')
     expect "records in the old database" 2 \
-        "$(compose exec -T postgres psql "$old" -Atc 'SELECT count(*) FROM oncegate.records' </dev/null)"
+        "$(compose exec -T postgres psql "$old" -At </dev/null \
+            -c "SELECT count(*) FROM oncegate.records WHERE namespace = 'oncegate'")"
     expect "executions" 2 "$(payment_count)"
     quietly compose down
 }

@@ -24,7 +24,7 @@ fn concurrent_writes_share_commits_and_four_connections() {
              RETURN NEW;
          END $$;
          CREATE TRIGGER note BEFORE INSERT ON oncegate.records \
-         FOR EACH ROW EXECUTE FUNCTION note()",
+         FOR EACH ROW WHEN (NEW.namespace = 'oncegate') EXECUTE FUNCTION note()",
     );
     let clients: Vec<_> = (0..60)
         .map(|key| Req::pay(&format!("k{key}")).begin(proxy.address()))

@@ -114,7 +114,9 @@ fn full_disk_stops_new_keys_until_a_large_record_fits() {
     proxy.wait_ready();
     proxy.send(&Req::pay("new")).assert_executed(201);
     assert_eq!(
-        postgres.sql("SELECT DISTINCT namespace FROM oncegate.records"),
+        postgres.sql(
+            "SELECT DISTINCT namespace FROM oncegate.records WHERE namespace <> 'oncegate/status'"
+        ),
         "oncegate"
     );
 }

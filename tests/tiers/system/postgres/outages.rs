@@ -148,7 +148,7 @@ fn known_key_is_replayed_and_new_key_is_not_bypassed_while_writes_fail() {
         assert_eq!(
             (
                 upstream.executions("k1"),
-                postgres.sql("SELECT count(*) FROM oncegate.records")
+                postgres.sql("SELECT count(*) FROM oncegate.records WHERE namespace = 'oncegate'")
             ),
             (1, "1".into())
         );

@@ -14,6 +14,10 @@ use crate::support::{
 
 const REFERENCE: &str = "docs/reference/postgresql.md";
 
+/// Leaves out the status, which a running instance writes again.
+const COUNT_ROWS: &str =
+    "SELECT count(*) FROM oncegate.records WHERE namespace <> 'oncegate/status'";
+
 #[test]
 fn instances_that_start_together_share_one_schema() {
     let (postgres, upstream) = (PostgresServer::start(), Upstream::payments());
@@ -65,7 +69,8 @@ fn doctor_creates_nothing_and_counts_unknown_records_without_an_instance() {
     upstream.wait_requests(1);
     proxy.kill_9();
     postgres.wait_for(
-        "SELECT state, route, lease_ends_at < now() FROM oncegate.records",
+        "SELECT state, route, lease_ends_at < now() FROM oncegate.records \
+         WHERE namespace = 'oncegate'",
         "claimed|_defaults|t",
     );
     let (_, rows) = doctor(&config.file());
@@ -109,7 +114,7 @@ fn role_without_ddl_rights_works_with_the_documented_grants() {
     let proxy = config.start();
     expect_service(&proxy, &upstream, "k1");
     postgres.sql("UPDATE oncegate.records SET expires_at = now()");
-    postgres.wait_for("SELECT count(*) FROM oncegate.records", "0");
+    postgres.wait_for(COUNT_ROWS, "0");
 }
 
 #[test]
@@ -278,7 +283,7 @@ fn objects_in_the_search_path_are_never_used() {
             "SET ROLE app; SET search_path = public, pg_catalog; SELECT oncegate.test_write(1)",
         );
         postgres.sql("UPDATE oncegate.records SET expires_at = now()");
-        postgres.wait_for("SELECT count(*) FROM oncegate.records", "0");
+        postgres.wait_for(COUNT_ROWS, "0");
         assert!(!postgres.log().contains("planted"), "{}", postgres.log());
     }
 }
@@ -340,7 +345,8 @@ fn expired_rows_are_deleted_in_batches_but_tombstones_are_kept() {
          FROM generate_series(1, 20000) n",
     );
     postgres.wait_for(
-        "SELECT string_agg(state, ',' ORDER BY state) FROM oncegate.records",
+        "SELECT string_agg(state, ',' ORDER BY state) FROM oncegate.records \
+         WHERE namespace <> 'oncegate/status'",
         "completed,released",
     );
     proxy.send(&Req::pay("k1")).assert_replayed(201);

@@ -299,7 +299,9 @@ fn damage_record(backend: &Backend, id: &str, kind: usize) {
     match backend {
         Backend::Postgres(postgres) => {
             let damage = ["'no record'", "NULL", "repeat('long', 9999)::bytea"][kind];
-            postgres.sql(&format!("UPDATE oncegate.records SET record = {damage}"));
+            postgres.sql(&format!(
+                "UPDATE oncegate.records SET record = {damage} WHERE namespace = 'oncegate'"
+            ));
         }
         Backend::Redis(redis) => {
             let name = &redis

@@ -84,7 +84,10 @@ fn postgres_standby_has_every_reported_cancellation() {
              WHERE wait_event = 'SyncRep'",
             "0",
         );
-        server.wait_for("SELECT state FROM oncegate.records", "completed");
+        server.wait_for(
+            "SELECT state FROM oncegate.records WHERE namespace = 'oncegate'",
+            "completed",
+        );
     }
     expect_cancelled_only_after(&proxy, || standby.resume());
 

@@ -331,7 +331,7 @@ fn partitions_with_keys_on_two_nodes_work_normally() {
         for key in cluster.nodes[0]
             .command(&["KEYS", moved])
             .lines()
-            .filter(|line| line.starts_with("oncegate:"))
+            .filter(|line| line.starts_with("oncegate:") && !line.contains(":{status}:"))
         {
             cluster.migrate_keys(0, 1, &[key]);
         }
