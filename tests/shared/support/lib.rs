@@ -27,6 +27,7 @@ pub mod forms_guide;
 pub mod h2_client;
 pub mod h2_upstream;
 pub mod http1;
+pub mod instances;
 pub mod isolation;
 pub mod jwt;
 pub mod keys;

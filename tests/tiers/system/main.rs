@@ -21,6 +21,7 @@ mod conformance;
 mod drill;
 mod guides;
 mod http;
+mod instances;
 mod load;
 mod log_overflow;
 mod migrate;

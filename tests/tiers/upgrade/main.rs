@@ -6,6 +6,8 @@ use test_support as support;
 mod deployment;
 mod requests;
 
+use std::process::Command;
+
 use serde_json::json;
 
 use crate::{
@@ -15,7 +17,9 @@ use crate::{
         admin::{expect_transition, id_of, list_all, release, resolve},
         backend::Backend,
         client::Req,
-        proxy::{Proxy, stop},
+        instances::wait_for_each_other,
+        keys::expect_success,
+        proxy::{Proxy, binary, run_command, stop, without_settings},
         sync::Latch,
     },
 };
@@ -45,6 +49,10 @@ on_each_store! {
 
 mod running_instances_answer_each_others_retries {
     on_each_store!(rolling: postgres, redis);
+}
+
+mod old_instance_ignores_statuses {
+    on_each_store!(statuses_ignored: postgres, redis);
 }
 
 /// Lets the upstream execute each request, and lose its response.
@@ -222,6 +230,45 @@ fn rolling(new_backend: fn() -> Backend) {
 
         expect_responses(&second, "replayed", 1);
         assert_eq!(upstream.executions_total(), requests().len());
+    });
+}
+
+/// Two new instances write statuses, beside an old one that knows none.
+fn statuses_ignored(new_backend: fn() -> Backend) {
+    each_deployment(new_backend, "hold", |deployment| {
+        let [first, second] = [deployment.first.start(), deployment.second.start()];
+        let (old, new) = if first.config.binary == binary() {
+            (second, first)
+        } else {
+            (first, second)
+        };
+        let other = new.config.start();
+        wait_for_each_other(&[&new, &other]);
+
+        expect_responses(&old, "executed", 1);
+        expect_responses(&new, "replayed", 1);
+        assert_eq!(list_all(&old, "").len(), requests().len());
+        assert_eq!(list_all(&old, "state=unreadable").len(), 0);
+        assert_eq!(old.admin_get("/readyz").status, 200);
+        new.expect_no_problem();
+
+        // A rollback removes one status, and leaves the other one to expire.
+        stop(new);
+        drop(other);
+        let restarted = old.config.start();
+        expect_responses(&restarted, "replayed", 1);
+        assert_eq!(list_all(&restarted, "").len(), requests().len());
+
+        let embedded = old.config.clone().store(&Backend::Embedded.url());
+        embedded.write();
+        let migration = run_command(
+            without_settings(&mut Command::new(&embedded.binary))
+                .args(["migrate", "--from", &deployment.backend.url()])
+                .current_dir(embedded.dir()),
+        );
+        let copied = format!("copied {} records", requests().len());
+        assert!(expect_success(migration).starts_with(&copied));
+        assert_eq!(deployment.upstream.executions_total(), requests().len());
     });
 }
 
