@@ -114,7 +114,7 @@ async fn check_instances(settings: &Settings) -> Vec<Finding> {
             Some(names) => Finding::warning(
                 check,
                 format!("other routes than this file's run on {names}"),
-                "give every instance the same file, and reload it",
+                Instances::REMEDY,
             ),
             None => Finding::ok(
                 check,

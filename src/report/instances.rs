@@ -32,6 +32,10 @@ impl Instances {
     /// How many statuses to read. The last one shows that there are too many.
     pub(crate) const READ_LIMIT: usize = MAX_STATUSES + 1;
 
+    /// The cure for differing digests, which a variable in `mode` or another key can cause too.
+    pub(crate) const REMEDY: &str = "give every instance the same file, variables and \
+                                     `store.hash_key`, and reload or restart it";
+
     pub(crate) fn decode(stored: StatusRead) -> Self {
         let stored = match stored {
             Ok(stored) => stored,
@@ -101,12 +105,8 @@ impl Instances {
             findings.push(finding(kind, Severity::Note, title, remedy));
         };
         if let Some(names) = name_list(self.without_routes(&own.digests)) {
-            let remedy = "give every instance the same file, and reload it";
-            note(
-                "other-routes",
-                format!("other routes run on {names}"),
-                remedy,
-            );
+            let title = format!("other routes run on {names}");
+            note("other-routes", title, Self::REMEDY);
         }
         let other_builds = self.serving().filter(|status| status.build != own.build);
         if let Some(names) = name_list(other_builds.map(Status::name)) {
@@ -205,13 +205,15 @@ fn differing_modes(serving: &[&Status]) -> Option<FindingReport> {
     };
 
     let title = "instances differ in what they enforce, so retries can execute again";
-    let remedy = "give every instance the same file, and reload it; instances in front of two \
-                  different APIs need two values of `store.namespace` \
-                  (docs/guides/configuration-changes.md)";
+    let remedy = format!(
+        "{}; instances in front of two different APIs need two values of `store.namespace` \
+         (docs/guides/configuration-changes.md)",
+        Instances::REMEDY
+    );
     Some(FindingReport {
         routes: routes.into_iter().take(MAX_NAMES).cloned().collect(),
         details,
-        ..finding("instances-differ", severity, title.to_owned(), remedy)
+        ..finding("instances-differ", severity, title.to_owned(), &remedy)
     })
 }
 
@@ -347,6 +349,11 @@ mod tests {
         let shadowing = findings(json!({}), [without_pay("shadow")]);
 
         assert_eq!(kinds(&enforcing), ["other-routes"]);
+        let remedy = enforcing[0].remedy.as_ref().unwrap();
+        assert!(
+            remedy.contains("variables and `store.hash_key`"),
+            "{remedy}"
+        );
         assert_eq!(shadowing[0].routes, ["pay"]);
     }
 
