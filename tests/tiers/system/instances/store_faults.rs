@@ -151,7 +151,10 @@ fn status_does_not_wait_for_a_redis_replica() {
 #[test]
 fn status_does_not_wait_for_a_postgres_standby() {
     let (mut store, upstream) = (SharedStore::postgres_with_standby(), Upstream::payments());
-    let [first, second] = start(&store, &upstream, ["enforce", "enforce"]);
+    // A claim without a standby takes several timeouts. With the usual one, the client gives up.
+    let config = with_route(store.proxy(&upstream), "enforce").set("store", "timeout = '2s'");
+    let [first, second] = [config.start(), config.start()];
+    wait_for_each_other(&[&first, &second]);
     first.send(&Req::pay("k1")).assert_executed(201);
     let SharedStore::Postgres { standby, .. } = &mut store else {
         unreachable!()
