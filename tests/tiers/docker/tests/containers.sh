@@ -147,7 +147,8 @@ routes_file() {
 
     sed -i 's/"shadow"/"enforce"/' "$config"
     output=$(docker exec directory oncegate reload 2>/dev/null)
-    expect "the change" "  route create-payment: shadow -> enforce" "${output##*$'\n'}"
+    expect "the change, and the instance that lacks it" "  route create-payment: shadow -> enforce
+  $(field '{{.Config.Hostname}}' file) at 0.0.0.0:8080 still runs other routes" "$(tail -n 2 <<<"$output")"
     output=$(docker exec file oncegate reload 2>/dev/null)
     expect "the reload of a replaced file" "/etc/oncegate/oncegate.toml is unchanged" "${output%%;*}"
 
