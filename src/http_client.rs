@@ -15,7 +15,7 @@ use hyper_util::{
         self, Client,
         connect::{HttpConnector, capture_connection},
     },
-    rt::TokioExecutor,
+    rt::{TokioExecutor, TokioTimer},
 };
 use rustls::{ClientConfig, RootCertStore};
 
@@ -79,6 +79,15 @@ impl HttpClient {
         Self { client, limits }
     }
 
+    /// Creates a client for `http://` URLs that reuses no connection after `idle_timeout`.
+    pub(crate) fn with_idle_timeout(idle_timeout: Duration, limits: Limits) -> Self {
+        let client = Client::builder(TokioExecutor::new())
+            .pool_timer(TokioTimer::new())
+            .pool_idle_timeout(idle_timeout)
+            .build(connector(None));
+        Self { client, limits }
+    }
+
     /// Sends a request with an absolute URL and returns the response, whatever its status. Dropping
     /// the future closes the connection.
     ///
@@ -137,6 +146,7 @@ pub(crate) fn connector(tls: Option<&tls::Client>) -> HttpsConnector<HttpConnect
     // By default, the TCP connector rejects `https://` URLs.
     let mut tcp = HttpConnector::new();
     tcp.enforce_http(false);
+    tcp.set_nodelay(true);
 
     HttpsConnector::from((tcp, tls_config))
 }

@@ -1,4 +1,5 @@
-//! The admin API's HTTP server, which serves one request per connection.
+//! The admin API's HTTP server. A connection serves one request, unless that has a valid token and
+//! a `Keep-Alive` header, as those of the CLI do.
 //!
 //! At the connection limit it closes the oldest incomplete request, so slow clients cannot block
 //! health probes. `axum::serve` is not used because it has no timeouts or connection limit.
@@ -19,7 +20,7 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use futures_util::stream;
-use http::{Request, header};
+use http::{HeaderValue, Request, header};
 use http_body_util::{BodyExt, Limited};
 use hyper::{
     body::Incoming,
@@ -46,11 +47,16 @@ use crate::{
 
 const MAX_CONNECTIONS: usize = 64;
 
+/// With more open connections than this, none is kept alive. The others stay available to health
+/// probes, because a connection that is kept alive is never evicted.
+const MAX_KEPT_CONNECTIONS: usize = MAX_CONNECTIONS / 2;
+
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
+/// This is also how long a connection that is kept alive may be idle.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
-const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 const SHUTDOWN_GRACE: Duration = Duration::from_millis(150);
 
@@ -123,6 +129,8 @@ async fn accept(listener: TcpListener, router: Router, auth: Arc<Auth>, tracker:
             peer,
             router: router.clone(),
             auth: Arc::clone(&auth),
+            tracker: tracker.clone(),
+            timeout_restarted: Notify::new(),
             evictable: AtomicBool::new(true),
             evicted: Notify::new(),
         });
@@ -130,7 +138,8 @@ async fn accept(listener: TcpListener, router: Router, auth: Arc<Auth>, tracker:
 
         tracker.spawn(async move {
             tokio::select! {
-                _ = timeout(CONNECTION_TIMEOUT, connection.serve(stream)) => {}
+                () = connection.serve(stream) => {}
+                () = connection.timed_out() => {}
                 () = connection.evicted.notified() => {}
             }
 
@@ -164,7 +173,10 @@ struct Connection {
     peer: SocketAddr,
     router: Router,
     auth: Arc<Auth>,
-    /// True until the request has been fully received or the connection has been evicted.
+    /// The tasks of all connections. It is closed when the server stops.
+    tracker: TaskTracker,
+    timeout_restarted: Notify,
+    /// True until the first request has been fully received or the connection has been evicted.
     evictable: AtomicBool,
     /// Notifying this closes the connection.
     evicted: Notify,
@@ -172,11 +184,13 @@ struct Connection {
 
 impl Connection {
     async fn serve(&self, stream: TcpStream) {
+        // Without this option, the end of a response may only be delayed.
+        let _ = stream.set_nodelay(true);
+
         let result = http1::Builder::new()
             .timer(TokioTimer::new())
             .header_read_timeout(HEADER_TIMEOUT)
             .max_buf_size(MAX_HEAD_BYTES)
-            .keep_alive(false)
             .serve_connection(
                 TokioIo::new(stream),
                 service_fn(|request| self.respond(request)),
@@ -192,12 +206,29 @@ impl Connection {
         }
     }
 
+    async fn timed_out(&self) {
+        loop {
+            let restarted = timeout(REQUEST_TIMEOUT, self.timeout_restarted.notified()).await;
+            if restarted.is_err() {
+                return;
+            }
+        }
+    }
+
     async fn respond(&self, request: Request<Incoming>) -> Result<Response, Infallible> {
         let (mut head, body) = request.into_parts();
         // The router logs the client's address with rejected tokens and operators' changes.
         head.extensions.insert(self.peer);
 
         let is_authorized = self.auth.check(&head.method, &head.headers).is_ok();
+
+        // `Connection: keep-alive` is not enough, because browsers send it. They repeat even a POST
+        // if a reused connection closes, so a release could delete the record of a later attempt.
+        let wants_keep_alive = is_authorized && head.headers.contains_key("keep-alive");
+        if wants_keep_alive {
+            self.timeout_restarted.notify_one();
+        }
+
         let limit = if is_authorized {
             MAX_AUTHORIZED_BODY_BYTES
         } else {
@@ -223,7 +254,14 @@ impl Connection {
             (header::CACHE_CONTROL, "no-store"),
             (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         ];
-        Ok((headers, result).into_response())
+        let mut response = (headers, result).into_response();
+
+        let has_room = self.tracker.len() <= MAX_KEPT_CONNECTIONS && !self.tracker.is_closed();
+        if !(wants_keep_alive && has_room) {
+            let close = HeaderValue::from_static("close");
+            response.headers_mut().insert(header::CONNECTION, close);
+        }
+        Ok(response)
     }
 }
 

@@ -11,7 +11,7 @@ use test_support::isolation::in_child_process;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
-    time::timeout,
+    time::{advance, timeout},
 };
 
 use super::*;
@@ -116,6 +116,14 @@ async fn connect_and_send(address: SocketAddr, text: &str) -> TcpStream {
     let mut client = TcpStream::connect(address).await.expect("a connection");
     client.write_all(text.as_bytes()).await.expect("written");
     client
+}
+
+/// A running blocking task stops tokio from advancing the paused clock, so no timeout fires while a
+/// test waits for real sockets. The task ends when the result is dropped, or after 30 real seconds.
+fn hold_clock() -> impl Sized {
+    let (hold, released) = std::sync::mpsc::channel::<()>();
+    tokio::task::spawn_blocking(move || released.recv_timeout(Duration::from_secs(30)));
+    hold
 }
 
 async fn readiness_with(error: PingError) -> TestResponse {
@@ -371,11 +379,7 @@ async fn incomplete_requests_do_not_block_health_probe() {
     // server closes another connection to make room for it.
     const PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
 
-    // A running blocking task stops tokio from advancing the paused clock, so no timeout fires
-    // while the test waits for real sockets. The task ends with the test, or after 30 real seconds.
-    let (_hold_clock, released) = std::sync::mpsc::channel::<()>();
-    tokio::task::spawn_blocking(move || released.recv_timeout(Duration::from_secs(30)));
-
+    let _clock = hold_clock();
     let fixture = Fixture::new(None);
     let address = fixture.listen().await;
     // These clients stall in the headers, in the body, and before the first byte.
@@ -411,6 +415,80 @@ async fn incomplete_requests_do_not_block_health_probe() {
         let error = newest.try_read(&mut [0]).expect_err("nothing to read");
         assert_eq!(error.kind(), std::io::ErrorKind::WouldBlock);
     }
+}
+
+/// Sends `GET /livez` with more `headers`, and returns whether the response keeps the connection.
+async fn is_kept_alive(client: &mut TcpStream, headers: &str) -> bool {
+    let request = format!("GET /livez HTTP/1.1\r\nHost: x\r\n{headers}\r\n");
+    client.write_all(request.as_bytes()).await.expect("written");
+
+    let mut response = String::new();
+    while !response.ends_with("\r\n\r\nok\n") {
+        response.push(client.read_u8().await.expect("a response").into());
+    }
+
+    let is_closed = response.contains("\r\nconnection: close\r\n");
+    if is_closed {
+        assert_eq!(client.read(&mut [0]).await.expect("a clean end"), 0);
+    }
+    !is_closed
+}
+
+const KEEP_ALIVE: &str = "Authorization: Bearer t\r\nKeep-Alive: timeout=1\r\n";
+
+#[tokio::test]
+async fn connection_is_kept_only_with_a_token_and_a_keep_alive_header() {
+    let address = Fixture::new(Some("t")).listen().await;
+
+    for (headers, expected) in [
+        (KEEP_ALIVE, true),
+        (
+            "Authorization: Bearer x\r\nKeep-Alive: timeout=1\r\n",
+            false,
+        ),
+        (
+            "Authorization: Bearer t\r\nConnection: keep-alive\r\n",
+            false,
+        ),
+        ("", false),
+    ] {
+        let mut client = connect_and_send(address, "").await;
+        let is_kept = is_kept_alive(&mut client, headers).await;
+        assert_eq!(is_kept, expected, "{headers}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn kept_connections_leave_room_for_health_probes() {
+    let _clock = hold_clock();
+    let address = Fixture::new(Some("t")).listen().await;
+
+    let mut kept = Vec::new();
+    for _ in 0..100 {
+        let mut client = connect_and_send(address, "").await;
+        if is_kept_alive(&mut client, KEEP_ALIVE).await {
+            kept.push(client);
+        }
+    }
+
+    assert_eq!(kept.len(), 32);
+}
+
+#[tokio::test(start_paused = true)]
+async fn kept_connection_lasts_until_it_is_idle() {
+    let _clock = hold_clock();
+    let address = Fixture::new(Some("t")).listen().await;
+    let mut client = connect_and_send(address, "").await;
+
+    // Together, these requests take longer than one may.
+    for _ in 0..30 {
+        assert!(is_kept_alive(&mut client, KEEP_ALIVE).await);
+        advance(Duration::from_secs(1)).await;
+    }
+
+    advance(Duration::from_secs(2)).await;
+    let read = timeout(Duration::from_secs(1), client.read(&mut [0])).await;
+    assert_eq!(read.expect("closed in time").expect("a clean end"), 0);
 }
 
 #[tokio::test]

@@ -13,8 +13,15 @@ use http::{HeaderValue, Method, Request, StatusCode, header, uri::Authority};
 use oncegate_core::idempotency::{RecordId, WallMillis};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use tokio::task::yield_now;
 
-use super::{Exit, blocking::block_on, config_lookup, error::CliError, output};
+use super::{
+    Exit,
+    blocking::{self, CommandRuntime},
+    config_lookup,
+    error::CliError,
+    output,
+};
 use crate::{
     admin::{
         Settings,
@@ -33,20 +40,29 @@ const LIMITS: Limits = Limits {
     max_body_bytes: 8 << 20,
 };
 
+/// Half of the time after which the admin API closes an idle connection, so that no request is on
+/// its way when it does.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Sends its requests in turn on one connection, and opens another if that has been closed.
 pub(super) struct AdminClient {
     pub(super) address: String,
     token: String,
+    http: HttpClient,
+    runtime: CommandRuntime,
     /// A command can send a million requests, which may all get the same warning.
     printed_warnings: RefCell<HashSet<String>>,
 }
 
 impl AdminClient {
-    fn new(address: String, token: String) -> Self {
-        Self {
+    fn new(address: String, token: String) -> Result<Self, CliError> {
+        Ok(Self {
             address,
             token,
+            http: HttpClient::with_idle_timeout(IDLE_TIMEOUT, LIMITS),
+            runtime: blocking::runtime()?,
             printed_warnings: RefCell::default(),
-        }
+        })
     }
 
     pub(super) fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, CliError> {
@@ -166,30 +182,45 @@ impl AdminClient {
             ));
         };
 
-        let head = Request::builder()
-            .method(method)
-            .uri(format!("http://{}{path}", self.address))
-            .header(header::AUTHORIZATION, bearer)
-            .header(header::CONTENT_TYPE, "application/json");
         let body = body.map_or_default(|json| Bytes::from(json.to_string()));
+        let send_once = async || {
+            let head = Request::builder()
+                .method(&method)
+                .uri(format!("http://{}{path}", self.address))
+                .header(header::AUTHORIZATION, &bearer)
+                .header(header::CONTENT_TYPE, "application/json")
+                .header(header::CONNECTION, "keep-alive")
+                .header("keep-alive", format!("timeout={}", IDLE_TIMEOUT.as_secs()));
 
-        match block_on(send(head, body, LIMITS))? {
+            // The runtime has not run since the last response. This lets it see whether the
+            // connection has been closed meanwhile, before it writes to it.
+            yield_now().await;
+            send(&self.http, head, body.clone()).await
+        };
+
+        let result = self.runtime.block_on(async {
+            match send_once().await {
+                // The connection may have been closed just as it was reused. Only a GET is
+                // repeated, because any other request may have had its effect.
+                Err(RequestError::Response(_)) if method == Method::GET => send_once().await,
+                result => result,
+            }
+        });
+
+        match result {
             Ok((status, text)) => Ok((status, serde_json::from_str(&text).ok())),
             Err(error) => Err(CliError::unavailable(describe_error(&self.address, &error))),
         }
     }
 }
 
-/// Sends a request on a new connection. The response body is [`escaped`], so that it is safe to
-/// print.
+/// Sends a request. The response body is [`escaped`], so that it is safe to print.
 async fn send(
+    client: &HttpClient,
     head: http::request::Builder,
     body: Bytes,
-    limits: Limits,
 ) -> Result<(StatusCode, String), RequestError> {
-    let request = head.body(body)?;
-    let no_tls = None;
-    let response = HttpClient::new(no_tls, limits).send(request).await?;
+    let response = client.send(head.body(body)?).await?;
 
     let text = escaped(&String::from_utf8_lossy(response.body()));
     Ok((response.status(), text))
@@ -203,7 +234,8 @@ pub(super) async fn get(
     limits: Limits,
 ) -> Result<(StatusCode, String), RequestError> {
     let head = Request::get(format!("http://{address}{path}"));
-    send(head, Bytes::new(), limits).await
+    let no_tls = None;
+    send(&HttpClient::new(no_tls, limits), head, Bytes::new()).await
 }
 
 pub(super) fn describe_error(address: &str, error: &RequestError) -> String {
@@ -299,7 +331,7 @@ impl AdminArgs {
 
         let keys_to_load: &[&str] = match (&self.admin, given_token) {
             (Some(address), Some(token)) => {
-                return Ok(AdminClient::new(connect_address(address), token.clone()));
+                return AdminClient::new(connect_address(address), token.clone());
             }
             (Some(_), None) => &["token", "token_file"],
             (None, Some(_)) => &["listen"],
@@ -315,7 +347,7 @@ impl AdminArgs {
             Some(token) => token.clone(),
             None => configured_token(settings)?,
         };
-        Ok(AdminClient::new(address, token))
+        AdminClient::new(address, token)
     }
 }
 

@@ -2,12 +2,15 @@
 
 Each file is a whole export, in which every row attaches a response. The records share their path, and each has its
 own key as a second reference. Fails if the command misses a target. Needs 3 GB on the disk.
+
+With --against, it instead compares a dry and a real run of the smallest file with those of another build.
 """
 
 import argparse
 import csv
 import json
 import os
+import statistics
 import subprocess
 import time
 from collections.abc import Iterable
@@ -16,15 +19,17 @@ from pathlib import Path
 from typing import TextIO
 
 from harness import BenchmarkError
-from harness.cli import log, positive_integer
+from harness.cli import add_number, log, positive_integer
 from harness.oncegate import Oncegate
-from harness.report import MIB, table
-from harness.stores import Embedded
+from harness.report import MIB, ratio, spread, table
+from harness.stores import Embedded, Redis, Store
 from harness.testbed import PLAIN, Testbed
 
 MAX_MEMORY_MIB = 256
 # How much longer a row of the largest file may take than one of the smallest.
 MAX_SLOWDOWN = 2
+# The most time, relative to a build that opens a connection for each request.
+MAX_RATIO = 0.5
 
 KEY = "5f0c2b7e91d44a6c8e3b1d9a7c6f4e20"
 SETTINGS = PLAIN | {"defaults.reference": ["key", "path"]}
@@ -64,13 +69,19 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="the sizes of the files (default: 10000 30000 1000000)",
     )
     parser.add_argument("--formats", nargs="+", choices=FORMATS, default=FORMATS, help="their formats (default: both)")
+    parser.add_argument("--against", type=os.path.abspath, metavar="PATH", help="compare with this other binary")
+    add_number(parser, "--rounds", 5, "the number of runs of each build, with --against")
 
 
 def main(options: argparse.Namespace) -> None:
+    if options.against:
+        compare_builds(options)
+        return
+
     results: list[Result] = []
     for rows in sorted(options.rows):
         with Testbed(options.binary) as testbed:
-            instance = start_with_unknown_records(testbed, rows)
+            instance = start_with_unknown_records(testbed, Embedded(testbed), rows)
             results += [measure(testbed, instance, file_format, rows) for file_format in options.formats]
 
     print(f"Build: {options.build}.\n")
@@ -84,14 +95,62 @@ def main(options: argparse.Namespace) -> None:
             raise BenchmarkError(f"missed the target: the time per row grows with the {file_format} file")
 
 
-def start_with_unknown_records(testbed: Testbed, count: int) -> Oncegate:
-    store = Embedded(testbed)
+def compare_builds(options: argparse.Namespace) -> None:
+    rows = min(options.rows)
+    lines = []
+    medians = []
+    for kind in (Embedded, Redis):
+        log(f"comparing the builds on {kind.name}")
+        rounds = [
+            [time_runs(binary, kind, rows) for binary in (options.binary, options.against)]
+            for _ in range(options.rounds)
+        ]
+
+        for run in ("dry", "real"):
+            this, that = zip(*((ours[run], theirs[run]) for ours, theirs in rounds), strict=True)
+            medians.append(statistics.median(a / b for a, b in zip(this, that, strict=True)))
+            times = {"This build": spread(this), "That build": spread(that), "Ratio": ratio(this, that)}
+            lines.append({"Store": kind.name, "Run": run} | times)
+
+    print(f"Build: {options.build}. Times are in µs per row, for {rows:,} rows.\n")
+    print(table(lines))
+    if max(medians) > MAX_RATIO:
+        raise BenchmarkError(f"missed the target: a ratio of at most {MAX_RATIO}")
+
+
+def time_runs(binary: Path, kind: type[Store], rows: int) -> dict[str, float]:
+    """Returns the microseconds per row of a dry run, and of the real run that follows it."""
+    with Testbed(binary) as testbed:
+        instance = start_with_unknown_records(testbed, kind(testbed), rows)
+        file = write_verdicts(testbed, instance, "csv")
+
+        times = {}
+        for run, flags, summary in (("dry", ["--dry-run"], "to resolve"), ("real", [], "resolved")):
+            started = time.monotonic()
+            process = testbed.start(resolve_command(instance, file, *flags))
+            process.child.wait()
+            times[run] = (time.monotonic() - started) * 1e6 / rows
+
+            if f"\n{rows} {summary}," not in process.last_output():
+                raise BenchmarkError(f"keys resolve did not accept {rows} rows: {process.last_output()}")
+        return times
+
+
+def resolve_command(instance: Oncegate, file: Path, *flags: str) -> list[str | Path]:
+    options = ["--reason", "checked against the ledger", "--config", instance.file]
+    return [instance.binary, "keys", "resolve", "--from", file, *flags, *options]
+
+
+def start_with_unknown_records(testbed: Testbed, store: Store, count: int) -> Oncegate:
     first = testbed.oncegate(store, SETTINGS)
     with testbed.upstream.holding(first.port, [KEY]):
         pass
     first.process.stop()
 
-    store.copy_record(count - 1, unique=KEY.encode())
+    if isinstance(store, Embedded):
+        store.copy_record(count - 1, unique=KEY.encode())
+    else:
+        store.copy_record(count - 1)
     instance: Oncegate = testbed.oncegate(store, SETTINGS).instance
     return instance
 
@@ -99,10 +158,9 @@ def start_with_unknown_records(testbed: Testbed, count: int) -> Oncegate:
 def measure(testbed: Testbed, instance: Oncegate, file_format: str, rows: int) -> Result:
     log(f"measuring {rows:,} rows of {file_format}")
     file = write_verdicts(testbed, instance, file_format)
-    options = ["--from", file, "--dry-run", "--reason", "checked against the ledger", "--config", instance.file]
 
     started = time.monotonic()
-    process = testbed.start([instance.binary, "keys", "resolve", *options])
+    process = testbed.start(resolve_command(instance, file, "--dry-run"))
     peak = 0
     while process.is_running():
         peak = max(peak, process.peak_memory())

@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// The timeout for [`swap_with_retry`], which keeps retrying for four times this long. The retries
-/// must end within the 10 seconds that an admin connection may last.
+/// must end within the 10 seconds that an admin request may take.
 const STORE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state in which an applied change leaves the record.

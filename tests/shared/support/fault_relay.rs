@@ -34,6 +34,7 @@ struct State {
     /// Applies once.
     lose_reply_to: Option<Vec<u8>>,
     lost_replies: usize,
+    connections: usize,
     /// When a request contains these bytes, it is delayed along with the rest of its connection.
     /// Applies once.
     hold_at: Option<Vec<u8>>,
@@ -114,6 +115,7 @@ impl FaultRelay {
                 if accepting.state.lock().refuse {
                     continue;
                 }
+                accepting.state.lock().connections += 1;
                 client.set_nodelay(true).unwrap();
                 let target = accepting.state.lock().choose_target();
                 let Ok(server) = target.connect() else {
@@ -259,6 +261,11 @@ impl FaultRelay {
                     self.lost_replies()
                 )
             });
+    }
+
+    /// Returns the number of connections that were not refused.
+    pub fn connections(&self) -> usize {
+        self.shared.state.lock().connections
     }
 
     /// Returns the number of socket reads from clients. One read may contain several pipelined

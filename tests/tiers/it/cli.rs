@@ -1,5 +1,6 @@
 //! The `oncegate` subcommands.
 
+mod admin_connection;
 mod batch_resolve;
 mod color;
 mod commands;
