@@ -59,8 +59,7 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
 
     let progress = output::progress("opening the stores");
     let show_progress = |text: &str| progress.set_message(text.to_owned());
-    let show_warning =
-        |text: &str| progress.suspend(|| output::print_stderr(&format!("warning: {text}\n")));
+    let show_warning = |text: &str| output::print_stderr(&format!("warning: {text}\n"));
     let messages = Messages {
         progress: &show_progress,
         warning: &show_warning,

@@ -3,7 +3,10 @@
 //! The command is safe to repeat, because the admin API rejects a verdict for any other attempt or
 //! state.
 
-use std::path::Path;
+use std::{
+    io::{self, IsTerminal},
+    path::Path,
+};
 
 use http::{Method, StatusCode};
 use oncegate_core::idempotency::{
@@ -69,6 +72,9 @@ impl Batch {
     fn run(&self, rows: &Rows) -> Result<Exit, CliError> {
         let mut categories = Vec::new();
 
+        // On a terminal, the lines of the rows show the progress.
+        let progress = (!io::stdout().is_terminal()).then(|| output::progress("reading the rows"));
+
         // A failure to print sets the exit code, but does not stop the batch.
         let mut output_exit = Exit::Ok;
         for row in rows.iter() {
@@ -77,15 +83,20 @@ impl Batch {
                 .map_err(|error| stopped_at(row.line, error))?;
             categories.push(category);
 
-            let progress = format!("[{}/{}]", categories.len(), rows.count());
+            let position = format!("{}/{}", categories.len(), rows.count());
+            if let Some(progress) = &progress {
+                progress.set_message(format!("finished row {position}"));
+            }
+
             let label = self.label(category);
             let text = format!(
-                "{progress} line {}  {}  {label}: {note}\n",
+                "[{position}] line {}  {}  {label}: {note}\n",
                 row.line, row.id
             );
             let printed = output::print(&text);
             output_exit = output_exit.or(printed);
         }
+        drop(progress);
 
         let printed = output::print(&self.summary(&categories));
         if categories.contains(&RowCategory::Failed) {

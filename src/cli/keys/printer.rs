@@ -1,10 +1,6 @@
 //! Prints a listing while it is read, so that memory does not limit its length.
 
-use std::{
-    fs::File,
-    io::{self, Write},
-    os::fd::AsFd,
-};
+use std::io;
 
 use indicatif::ProgressBar;
 
@@ -50,16 +46,11 @@ impl Printer {
         self.has_printed = true;
 
         // If the text reaches the terminal, the progress would overwrite its unfinished line.
-        if !text.ends_with('\n') && !is_stdout_a_file() {
+        if !text.ends_with('\n') && !*output::IS_STDOUT_A_FILE {
             self.progress.finish_and_clear();
         }
 
-        let written = self.progress.suspend(|| {
-            let mut stdout = io::stdout().lock();
-            stdout.write_all(text.as_bytes())?;
-            stdout.flush()
-        });
-        Ok(written?)
+        Ok(output::try_print(text)?)
     }
 
     /// Returns the result of the command. After a failure, any output ends with `ending`, because
@@ -82,11 +73,4 @@ impl Printer {
             }
         }
     }
-}
-
-fn is_stdout_a_file() -> bool {
-    let descriptor = io::stdout().as_fd().try_clone_to_owned();
-    descriptor
-        .and_then(|descriptor| File::from(descriptor).metadata())
-        .is_ok_and(|metadata| metadata.is_file())
 }

@@ -19,7 +19,8 @@ use oncegate_core::idempotency::RecordId;
 use super::unreadable_references;
 use crate::{
     admin::api_types::{ListQuery, RecordInfo},
-    cli::{admin_client::AdminClient, error::CliError},
+    cli::{admin_client::AdminClient, error::CliError, output},
+    plural::pluralize,
 };
 
 pub(super) const REJECTION: &str = "a record of another caller has the same reference; check whose \
@@ -44,8 +45,8 @@ impl SharingRecords {
 
 /// Returns those of `ids` that share a reference value with a record of another caller.
 ///
-/// Lists the whole store, because the other caller's record may be completed. Prints a warning if
-/// some references cannot be read.
+/// Lists the whole store, because the other caller's record may be completed. Shows its progress,
+/// and prints a warning if some references cannot be read.
 pub(super) fn find(
     client: &AdminClient,
     ids: impl IntoIterator<Item = RecordId>,
@@ -54,10 +55,17 @@ pub(super) fn find(
     let hash_value = |value: &str| hasher.hash_one(normalize(value));
     let hash_caller = |record: &RecordInfo| NonZeroU64::MIN | hasher.hash_one(&record.caller);
 
+    let progress = output::progress("checking for shared references");
+    let show_progress = |count: usize, noun: &str| {
+        let read = pluralize(count, noun);
+        progress.set_message(format!("checking for shared references: read {read}"));
+    };
+
     let mut references = Vec::new();
     let mut callers_by_value = BTreeMap::new();
     let mut has_unreadable = false;
-    for id in ids {
+    for (index, id) in ids.into_iter().enumerate() {
+        show_progress(index, "row");
         let Some(record) = client.find_record::<RecordInfo>(id)? else {
             continue;
         };
@@ -74,9 +82,12 @@ pub(super) fn find(
         return Ok(SharingRecords::default());
     }
 
+    let mut scanned = 0;
     let mut unreadable = 0;
     for page in client.record_pages(ListQuery::default()) {
         let page = page?;
+        scanned += page.scanned;
+        show_progress(scanned, "record");
         unreadable += page.unreadable_references;
 
         for other in page.records {
