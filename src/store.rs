@@ -7,6 +7,7 @@ pub(crate) mod backend;
 pub(crate) mod checks;
 mod credentials;
 mod error;
+mod listed;
 pub(crate) mod migrate;
 pub mod open;
 pub(crate) mod retry;
@@ -40,7 +41,7 @@ pub use self::{
 };
 use self::{
     backend::{
-        Part, Selection,
+        Part, Row, Selection,
         listing::MAX_PAGE_SIZE,
         status::{InstanceId, StatusRead},
     },
@@ -142,8 +143,16 @@ impl Store {
     }
 
     async fn read_unmetered(&self, id: &RecordId) -> Result<Option<StoredRecord>, StoreError> {
+        let head = self.backend()?.read(id, Part::Head).await?;
+        self.read_from_head(id, head).await
+    }
+
+    async fn read_from_head(
+        &self,
+        id: &RecordId,
+        mut head: Option<Row>,
+    ) -> Result<Option<StoredRecord>, StoreError> {
         let backend = self.backend()?;
-        let mut head = backend.read(id, Part::Head).await?;
 
         for _ in 0..MAX_READ_ATTEMPTS {
             let Some(row) = head else {
@@ -194,6 +203,7 @@ impl Store {
         let records = page.records.iter().map(|(id, row)| ListedRecord {
             id: *id,
             summary: self.rows.summary(id, row),
+            whole_row: row.is_whole_in_scan().then(|| row.bytes.clone()),
         });
         Ok(Some(Page {
             records: records.collect(),

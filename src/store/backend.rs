@@ -15,10 +15,11 @@ pub(crate) mod redis;
 pub(crate) mod status;
 mod tombstones;
 
-use std::time::Duration;
+use std::{collections::HashMap, time::Duration};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 use oncegate_core::idempotency::{
     ClaimToken, Record, RecordId, WriteKind,
     protocol::swap::Predicate,
@@ -57,6 +58,11 @@ impl Row {
     /// Returns whether `bytes` holds the whole row.
     pub fn is_whole(&self) -> bool {
         self.bytes.len() == self.length
+    }
+
+    /// Returns whether a row from [`Backend::scan`] is too short to have been cut off.
+    pub(super) fn is_whole_in_scan(&self) -> bool {
+        self.bytes.len() < codec::SUMMARY_LEN
     }
 }
 
@@ -221,11 +227,19 @@ pub trait Backend: Send + Sync + 'static {
     /// Returns the row, if there is one.
     async fn read(&self, id: &RecordId, part: Part<'_>) -> Result<Option<Row>, StoreError>;
 
+    /// Returns the heads of those of `ids` that have a row. They are read at once, so `ids` must
+    /// be few.
+    async fn read_heads(&self, ids: &[RecordId]) -> Result<HashMap<RecordId, Row>, StoreError> {
+        let heads = try_join_all(ids.iter().map(|id| self.read(id, Part::Head))).await?;
+        let found = ids.iter().zip(heads);
+        Ok(found.filter_map(|(id, head)| Some((*id, head?))).collect())
+    }
+
     /// Returns a page of up to `limit` rows (at least 1), or `None` if the cursor is not from this
     /// backend. The work per call is bounded regardless of the number of rows.
     ///
     /// A listing shows no responses, so each row may be cut off after [`codec::SUMMARY_LEN`] bytes,
-    /// and [`Row::length`] is ignored.
+    /// and [`Row::length`] is then ignored.
     async fn scan(
         &self,
         which: Selection,

@@ -1,30 +1,36 @@
-"""Measures the peak memory of the commands that print every record, on the embedded store.
+"""Measures the commands that read every record: their peak memory, and their time on PostgreSQL and on Redis.
 
-Fails if one misses the target. Needs 2 GB on the disk.
+Fails if one misses a target. Needs 2 GB on the disk.
 """
 
 import argparse
+import statistics
 import time
 from dataclasses import dataclass
 
 from harness import BenchmarkError
-from harness.cli import add_number, log
+from harness.cli import add_number, add_parts, log, run_parts
+from harness.client import Request
 from harness.oncegate import Oncegate
-from harness.report import MIB, table
-from harness.stores import Embedded
+from harness.payment import PAYMENT
+from harness.report import MIB, ratio, section, spread, table
+from harness.stores import Embedded, Postgres, Redis, Store
 from harness.testbed import PLAIN, Testbed
-from harness.upstream import SMALL
+from harness.upstream import LARGE_64K, SMALL
 
+# The most time on PostgreSQL, relative to Redis.
+MAX_RATIO = 2
 MAX_MEMORY_MIB = 64
 
 KEY = "the-listed-key"
-SETTINGS = PLAIN | {"defaults.reference": ["key"]}
+SETTINGS = PLAIN | {"defaults.reference": ["key"], "route": None}
 COMMANDS = (
     "keys list",
     "keys list --format json",
     "keys list --format csv",
     "keys purge --status 2xx --all-ages --dry-run",
 )
+PURGE = "keys purge --status 2xx --all-ages --reason benchmark"
 
 
 @dataclass
@@ -38,24 +44,38 @@ class Result:
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    add_number(parser, "--records", 1_000_000, "the number of records")
+    add_number(parser, "--records", 1_000_000, "the number of records in the part `memory`")
+    add_number(parser, "--timed-records", 50_000, "that in the part `stores`, or 20 times that of large responses")
+    add_number(parser, "--rounds", 5, "the number of runs of each case in the part `stores`")
+    add_parts(parser, PARTS)
 
 
 def main(options: argparse.Namespace) -> None:
-    with Testbed(options.binary) as testbed:
-        store = Embedded(testbed)
-        first = testbed.oncegate(store, SETTINGS)
-        SMALL.with_key(KEY).fetch(first.port)
-        first.process.stop()
-        store.copy_record(options.records - 1)
+    print(f"Build: {options.build}.\n")
+    for text in run_parts(PARTS, options):
+        print(text)
 
-        instance = testbed.oncegate(store, SETTINGS).instance
+
+def fill(testbed: Testbed, store: Store, request: Request, records: int) -> Oncegate:
+    first = testbed.oncegate(store, SETTINGS)
+    request.with_key(KEY).fetch(first.port)
+    first.process.stop()
+    store.copy_record(records - 1)
+
+    instance: Oncegate = testbed.oncegate(store, SETTINGS).instance
+    return instance
+
+
+def memory(options: argparse.Namespace) -> str:
+    with Testbed(options.binary) as testbed:
+        instance = fill(testbed, Embedded(testbed), SMALL, options.records)
         results = [measure(testbed, instance, command, options.records) for command in COMMANDS]
 
-    print(f"Build: {options.build}. The store has {options.records:,} records.\n")
-    print(table([result.row() for result in results]))
+    rows = [result.row() for result in results]
+    text: str = section("Memory", f"The embedded store has {options.records:,} records.", table(rows))
     if any(result.peak_mib >= MAX_MEMORY_MIB for result in results):
-        raise BenchmarkError(f"missed the target: less than {MAX_MEMORY_MIB} MiB")
+        raise BenchmarkError(f"missed the target: less than {MAX_MEMORY_MIB} MiB\n{text}")
+    return text
 
 
 def measure(testbed: Testbed, instance: Oncegate, command: str, records: int) -> Result:
@@ -75,3 +95,58 @@ def measure(testbed: Testbed, instance: Oncegate, command: str, records: int) ->
 
     process.log.unlink()
     return Result(command, seconds, peak / MIB)
+
+
+def stores(options: argparse.Namespace) -> str:
+    rows = []
+    medians = []
+    for response, request, records in (
+        ("200 bytes", SMALL, options.timed_records),
+        ("2.9 kB", PAYMENT, options.timed_records),
+        ("64 KiB", LARGE_64K, options.timed_records // 20),
+    ):
+        log(f"timing {records:,} responses of {response}")
+        rounds = [time_round(options, request, records) for _ in range(options.rounds)]
+
+        for command in rounds[0]:
+            postgres, redis = zip(*(times[command] for times in rounds), strict=True)
+            medians.append(statistics.median(a / b for a, b in zip(postgres, redis, strict=True)))
+            rows.append(
+                {
+                    "Response": response,
+                    "Command": f"`{command}`",
+                    "PostgreSQL": spread(postgres),
+                    "Redis": spread(redis),
+                    "Ratio": ratio(postgres, redis),
+                }
+            )
+
+    text: str = section("Stores", "Times are in µs per record. Both stores sync each write.", table(rows))
+    if max(medians) > MAX_RATIO:
+        raise BenchmarkError(f"missed the target: a ratio of at most {MAX_RATIO}\n{text}")
+    return text
+
+
+def time_round(options: argparse.Namespace, request: Request, records: int) -> dict[str, list[float]]:
+    """Returns the microseconds per record of each command, on PostgreSQL and on Redis."""
+    with Testbed(options.binary) as testbed:
+        both = (Postgres(testbed), Redis(testbed, is_durable=True))
+        instances = [fill(testbed, store, request, records) for store in both]
+        return {
+            command: [time_command(instance, command, records) for instance in instances]
+            for command in (*COMMANDS, PURGE)
+        }
+
+
+def time_command(instance: Oncegate, command: str, records: int) -> float:
+    started = time.monotonic()
+    output = instance.command(*command.split())
+    seconds = time.monotonic() - started
+
+    is_complete = output.startswith(f"purged {records} of") if command == PURGE else output.count(KEY) == records
+    if not is_complete:
+        raise BenchmarkError(f"{command} did not find {records} records: {output[-2000:]}")
+    return seconds * 1e6 / records
+
+
+PARTS = {"memory": memory, "stores": stores}

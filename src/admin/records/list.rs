@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use futures_util::future::join_all;
-use oncegate_core::idempotency::{WallMillis, record::details::References};
+use http::StatusCode;
+use oncegate_core::idempotency::{Record, WallMillis, record::details::References};
 use tokio::{task::yield_now, time::Instant};
 
 use super::{
@@ -33,10 +33,6 @@ const MAX_STORE_PAGES: usize = 64;
 /// The most records in one store page of a scan. With one worker, proxied requests wait while a
 /// page is decoded and filtered.
 const SCAN_PAGE_SIZE: usize = 100;
-
-/// How many records are read at once. A read loads the stored response, which competes with replays
-/// for memory.
-pub(super) const CONCURRENT_RECORDS: usize = 16;
 
 /// A list request fetches no further pages after this time.
 const TIME_BUDGET: Duration = Duration::from_secs(1);
@@ -169,42 +165,41 @@ async fn describe_all(
     entries: &[ListedRecord],
     now: WallMillis,
 ) -> Vec<RecordInfo> {
+    if !needs_status(query) {
+        return entries.iter().map(|entry| describe(entry, now)).collect();
+    }
+
     let mut records = Vec::new();
-    for chunk in entries.chunks(CONCURRENT_RECORDS) {
-        let described = chunk
-            .iter()
-            .map(|entry| describe(store, query, statuses, entry, now));
-        records.extend(join_all(described).await.into_iter().flatten());
+    for chunk in entries.chunks(Store::MAX_INSPECTED) {
+        let results = store.inspect_completed(chunk, Record::api_status).await;
+
+        for (index, entry) in chunk.iter().enumerate() {
+            let status = match &results {
+                Ok(results) => results[index].as_ref().map(|status| status.flatten()),
+                Err(error) => Err(error),
+            };
+            records.extend(with_status(describe(entry, now), status, statuses));
+        }
     }
     records
 }
 
-/// Returns `None` if the record does not have one of `statuses`.
-async fn describe(
-    store: &Store,
-    query: &ListQuery,
-    statuses: &Statuses,
-    entry: &ListedRecord,
-    now: WallMillis,
-) -> Option<RecordInfo> {
-    let mut info = match &entry.summary {
+fn describe(entry: &ListedRecord, now: WallMillis) -> RecordInfo {
+    match &entry.summary {
         Ok(summary) => view::info(&entry.id, summary, now),
         Err(error) => view::unreadable(&entry.id, *error),
-    };
+    }
+}
 
-    // A summary lacks the status, because that is compressed or encrypted with the response.
-    if let Ok(summary) = &entry.summary
-        && info.state == RecordState::Completed
-        && needs_status(query)
-    {
-        match store.read(&entry.id).await {
-            Ok(Some(mut stored)) if stored.record.token == summary.token => {
-                // The details of the summary are concealed already.
-                stored.record.details.clone_from(&summary.details);
-                info = view::info_with_status(&entry.id, &stored, now);
-            }
-            // The record has expired or been replaced since it was listed.
-            Ok(_) => {}
+/// Adds `status` to a completed record. Returns `None` if the record has none of `statuses`.
+fn with_status(
+    mut info: RecordInfo,
+    status: Result<Option<StatusCode>, &StoreError>,
+    statuses: &Statuses,
+) -> Option<RecordInfo> {
+    if info.state == RecordState::Completed {
+        match status {
+            Ok(status) => info.upstream_status = status.map(u16::from),
             // The record may have one of `statuses`, so it is listed.
             Err(error) => {
                 info.problem

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use oncegate_core::idempotency::{
-    RecordId, RecordSummary, State, StoredResponse, WallMillis, record::StateKind,
+    Record, RecordId, RecordSummary, StoredResponse, WallMillis, record::StateKind,
 };
 use tokio::time::Instant;
 
@@ -13,12 +13,12 @@ use super::{
     Concealer,
     change::check_reason,
     filter::{Period, Statuses},
-    list::{CONCURRENT_RECORDS, invalid_cursor, parse_cursor},
+    list::{invalid_cursor, parse_cursor},
     view,
 };
 use crate::{
     admin::{
-        api_types::{PurgePage, PurgeRequest, RecordInfo},
+        api_types::{PurgePage, PurgeRequest},
         audit,
         error::ApiError,
         operator::Operator,
@@ -28,6 +28,9 @@ use crate::{
 };
 
 const PAGE_SIZE: usize = 128;
+
+/// How many records are deleted at once. A store that commits in batches can then fill one.
+const CONCURRENT_DELETIONS: usize = 64;
 
 /// A request starts no further page after this time.
 const TIME_BUDGET: Duration = Duration::from_secs(1);
@@ -59,6 +62,13 @@ pub(super) async fn page(
     let next = result.map_err(|error| error.with_warnings(&progress.warnings))?;
     progress.cursor = next.map(|cursor| cursor.to_string());
     Ok(progress)
+}
+
+/// A completed record that matches every filter.
+struct Selected {
+    id: RecordId,
+    summary: RecordSummary,
+    status: Option<u16>,
 }
 
 /// A valid request, with its filters parsed.
@@ -107,9 +117,18 @@ impl<'a> Purge<'a> {
 
         // A dry run returns each record, so it also stops to keep its response small.
         while started.elapsed() < TIME_BUDGET && progress.records.len() < PAGE_SIZE {
-            let read_at = timestamp::now();
+            let before_list = timestamp::now();
             let Some(mut page) = store.list(Selection::All, &cursor, PAGE_SIZE).await? else {
                 return Err(invalid_cursor());
+            };
+
+            // The store has measured each record's age at some time during the call. A dry run
+            // assumes the earliest and a purge the latest, so that a purge never deletes a record
+            // at the end of the period that its dry run has left out.
+            let read_at = if self.request.dry_run {
+                before_list
+            } else {
+                WallMillis(timestamp::now().0 + ROUNDING_MILLIS)
             };
 
             progress.scanned += page.records.len();
@@ -117,8 +136,12 @@ impl<'a> Purge<'a> {
                 let summary = entry.summary.as_ref();
                 summary.is_ok_and(|summary| self.matches_summary(summary, read_at))
             });
-            for entries in page.records.chunks(CONCURRENT_RECORDS) {
-                self.purge_concurrently(store, entries, progress).await?;
+
+            let selected = self.select_by_status(store, &page.records).await?;
+            if self.request.dry_run {
+                self.add_to_dry_run(selected, read_at, progress);
+            } else {
+                delete(store, &selected, progress).await?;
             }
 
             let Some(next) = page.next else {
@@ -129,85 +152,56 @@ impl<'a> Purge<'a> {
         Ok(Some(cursor))
     }
 
-    /// Purges the selected ones among `entries`. Every deletion is added to `progress`, even if
-    /// another one fails.
-    async fn purge_concurrently(
+    /// Returns those of `entries` whose response matches the filter `status`.
+    async fn select_by_status(
         &self,
         store: &Store,
         entries: &[ListedRecord],
-        progress: &mut PurgePage,
-    ) -> Result<(), StoreError> {
-        let purges = entries
-            .iter()
-            .map(|entry| self.purge_if_selected(store, &entry.id));
-        let results = join_all(purges).await;
+    ) -> Result<Vec<Selected>, StoreError> {
+        let status_if_matching = |record: &Record| {
+            let response = record.state.response()?;
+            self.matches_status(response).then_some(response.status)
+        };
 
-        let mut first_error = None;
-        for result in results {
-            match result {
-                Ok(Some(record)) => self.count_purged(record, progress),
-                Ok(None) => {}
-                Err(error) => {
-                    first_error.get_or_insert(error);
+        let mut selected = Vec::new();
+        for chunk in entries.chunks(Store::MAX_INSPECTED) {
+            let results = store.inspect_completed(chunk, status_if_matching).await?;
+
+            for (entry, result) in chunk.iter().zip(results) {
+                let matching = match result {
+                    Ok(inspected) => inspected.flatten(),
+                    Err(StoreError::NotLoaded(LoadError::Disappeared)) => None,
+                    // An unreadable record is kept, because its outcome may be unknown.
+                    Err(StoreError::Corrupt(_)) => None,
+                    Err(error) => return Err(error),
+                };
+
+                if let (Some(status), Ok(summary)) = (matching, &entry.summary) {
+                    selected.push(Selected {
+                        id: entry.id,
+                        summary: summary.clone(),
+                        status: status.map(u16::from),
+                    });
                 }
             }
         }
-
-        first_error.map_or(Ok(()), Err)
+        Ok(selected)
     }
 
-    fn count_purged(&self, record: RecordInfo, progress: &mut PurgePage) {
-        let route = record.route.clone().unwrap_or_default();
-        *progress.purged.entry(route).or_default() += 1;
-
-        if self.request.dry_run {
-            progress.records.push(record);
-        }
-    }
-
-    /// Returns the record if it was deleted, or would be.
-    async fn purge_if_selected(
+    fn add_to_dry_run(
         &self,
-        store: &Store,
-        id: &RecordId,
-    ) -> Result<Option<RecordInfo>, StoreError> {
-        let before_read = timestamp::now();
-        let stored = match store.read(id).await {
-            Ok(Some(stored)) => stored,
-            Ok(None) | Err(StoreError::NotLoaded(LoadError::Disappeared)) => return Ok(None),
-            // An unreadable record is kept, because its outcome may be unknown.
-            Err(StoreError::Corrupt(_)) => return Ok(None),
-            Err(error) => return Err(error),
-        };
+        selected: Vec<Selected>,
+        read_at: WallMillis,
+        progress: &mut PurgePage,
+    ) {
+        for mut record in selected {
+            count_purged(&record, progress);
 
-        // The store has measured the record's age at some time during the read. A dry run assumes
-        // the earliest and a purge the latest, so that a purge never deletes a record at the end of
-        // the period that its dry run has left out.
-        let read_at = if self.request.dry_run {
-            before_read
-        } else {
-            WallMillis(timestamp::now().0 + ROUNDING_MILLIS)
-        };
-
-        // The filters are checked again, because the record may have been replaced since it was
-        // listed.
-        let response = match &stored.record.state {
-            State::Completed(response) => response,
-            State::Claimed | State::Unknown { .. } => return Ok(None),
-        };
-        let mut summary = RecordSummary::from(&stored);
-        if !self.matches_status(response) || !self.matches_summary(&summary, read_at) {
-            return Ok(None);
+            self.concealer.conceal(&mut record.summary.details);
+            let mut info = view::info(&record.id, &record.summary, read_at);
+            info.status = record.status;
+            progress.records.push(info);
         }
-
-        if !self.request.dry_run && !store.purge(id, stored.record.token).await? {
-            return Ok(None);
-        }
-
-        self.concealer.conceal(&mut summary.details);
-        let mut info = view::info(id, &summary, timestamp::now());
-        info.status = response.status.map(u16::from);
-        Ok(Some(info))
     }
 
     fn matches_status(&self, response: &StoredResponse) -> bool {
@@ -238,6 +232,36 @@ impl<'a> Purge<'a> {
     }
 }
 
+/// Deletes each of `selected`, unless it has been replaced since it was listed. Every deletion is
+/// added to `progress`, even if another one fails.
+async fn delete(
+    store: &Store,
+    selected: &[Selected],
+    progress: &mut PurgePage,
+) -> Result<(), StoreError> {
+    for chunk in selected.chunks(CONCURRENT_DELETIONS) {
+        let deletions = chunk
+            .iter()
+            .map(|record| store.purge(&record.id, record.summary.token));
+        let results = join_all(deletions).await;
+
+        for (record, result) in chunk.iter().zip(&results) {
+            if let Ok(true) = result {
+                count_purged(record, progress);
+            }
+        }
+        if let Some(error) = results.into_iter().find_map(Result::err) {
+            return Err(error);
+        }
+    }
+    Ok(())
+}
+
+fn count_purged(record: &Selected, progress: &mut PurgePage) {
+    let route = record.summary.route.0.to_string();
+    *progress.purged.entry(route).or_default() += 1;
+}
+
 #[cfg(test)]
 mod tests {
     use futures_util::poll;
@@ -256,14 +280,16 @@ mod tests {
         let request = serde_json::from_value(request).unwrap();
         let concealer = Concealer::new(&Default::default());
         let purge = Purge::new(&request, &concealer).unwrap();
+        let mut progress = PurgePage::default();
 
         // The stub delays its reply to the read of a large record.
-        let mut purging = Box::pin(purge.purge_if_selected(&store, &id));
+        let mut purging = Box::pin(purge.scan(&store, Cursor::Start, &mut progress));
         assert!(poll!(&mut purging).is_pending());
         release(&store).await;
         store_large_outcome(&store, KEY, OTHER_TOKEN, StateKind::Completed).await;
 
-        assert!(purging.await.unwrap().is_none());
+        assert_eq!(purging.await.unwrap(), None);
+        assert!(progress.purged.is_empty());
         assert!(store.read(&id).await.unwrap().is_some());
     }
 }

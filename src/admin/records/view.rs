@@ -49,11 +49,7 @@ pub(super) fn details(
 }
 
 /// Like [`info`], but a completed record has its `upstream_status` too.
-pub(super) fn info_with_status(
-    id: &RecordId,
-    stored: &StoredRecord,
-    now: WallMillis,
-) -> RecordInfo {
+fn info_with_status(id: &RecordId, stored: &StoredRecord, now: WallMillis) -> RecordInfo {
     let mut info = info(id, &RecordSummary::from(stored), now);
 
     if let Some(status) = stored.record.api_status() {

@@ -5,6 +5,7 @@
 
 use std::{fmt, str::FromStr};
 
+use bytes::Bytes;
 use oncegate_core::idempotency::{RecordId, RecordSummary, record::codec::DecodeError};
 
 pub(crate) const MAX_PAGE_SIZE: usize = 500;
@@ -82,12 +83,15 @@ pub enum IndexProgress {
 }
 
 /// One entry of a [`Page`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, derive_more::Debug, PartialEq, Eq)]
 pub struct ListedRecord {
     /// The record ID.
     pub id: RecordId,
     /// The record without its response, or the reason it cannot be decoded.
     pub summary: Result<RecordSummary, DecodeError>,
+    /// The encoded record, if the scan has returned all of it.
+    #[debug(skip)]
+    pub(in crate::store) whole_row: Option<Bytes>,
 }
 
 /// A [`Cursor`] is malformed, or is from another kind of listing.

@@ -7,8 +7,9 @@
 //! PostgreSQL looks up operators and unqualified names in the session's `search_path`. That may
 //! include a schema in which another role can define them, and so run code with oncegate's
 //! privileges. A pooler does not let a client change the path for its session. A statement must
-//! therefore only call a function in `schema.sql`, each of which sets a safe path, and use no
-//! operator or cast of its own. A simple query can instead set the path for its transaction.
+//! therefore only call a function in `schema.sql`, each of which sets a safe path, or one that it
+//! qualifies with `pg_catalog`, and use no operator or cast of its own. A simple query can instead
+//! set the path for its transaction.
 //!
 //! The SQL functions return the requested number of a record's first bytes in the column `head`,
 //! even if that is the whole record.
@@ -24,7 +25,7 @@ mod server;
 mod status;
 mod tls_connector;
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -62,6 +63,7 @@ use crate::store::{
 };
 
 const READ: &str = "SELECT * FROM oncegate.read($1, $2, $3)";
+const READ_EACH: &str = "SELECT * FROM pg_catalog.unnest($2) AS id, oncegate.read($1, id, $3)";
 const SCAN: &str = "SELECT * FROM oncegate.scan($1, $2, $3, $4, $5, $6)";
 const SWAP_SETTINGS: &str = "SELECT oncegate.swap_settings($1, $2, $3) AS value";
 const DELETE_EXPIRED: &str = "SELECT oncegate.delete_expired($1) AS count";
@@ -229,6 +231,18 @@ impl Backend for PostgresBackend {
         rows.first().map_or(Ok(None), decode_row)
     }
 
+    async fn read_heads(&self, ids: &[RecordId]) -> Result<HashMap<RecordId, Row>, StoreError> {
+        let ids: Vec<&[u8]> = ids.iter().map(|id| id.0.as_slice()).collect();
+        let params: &Params<'_> = &[
+            (&self.namespace, Type::TEXT),
+            (&ids, Type::BYTEA_ARRAY),
+            (&int4(HEAD_LEN), Type::INT4),
+        ];
+
+        let rows = self.pool.limited_read(READ_EACH, params).await?;
+        decode_records(&rows).map(HashMap::from_iter)
+    }
+
     async fn scan(
         &self,
         which: Selection,
@@ -348,14 +362,7 @@ async fn delete_expired(pool: &Pool) -> Result<(), StoreError> {
 /// the limit, which bounds the work.
 fn decode_page(rows: &[tokio_postgres::Row], limit: usize) -> Result<RowPage, StoreError> {
     let visited = &rows[..rows.len().min(limit)];
-
-    let mut records = Vec::new();
-    for row in visited {
-        let id = decode_id(row)?;
-        if let Some(unexpired) = decode_row(row)? {
-            records.push((id, unexpired));
-        }
-    }
+    let records = decode_records(visited)?;
 
     let mut next = None;
     if let Some(last) = visited.last() {
@@ -373,6 +380,17 @@ fn decode_page(rows: &[tokio_postgres::Row], limit: usize) -> Result<RowPage, St
         // PostgreSQL's index never lacks a record.
         is_complete: true,
     })
+}
+
+fn decode_records(rows: &[tokio_postgres::Row]) -> Result<Vec<(RecordId, Row)>, StoreError> {
+    let mut records = Vec::new();
+    for row in rows {
+        let id = decode_id(row)?;
+        if let Some(unexpired) = decode_row(row)? {
+            records.push((id, unexpired));
+        }
+    }
+    Ok(records)
 }
 
 fn decode_id(row: &tokio_postgres::Row) -> Result<RecordId, StoreError> {

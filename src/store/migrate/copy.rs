@@ -11,10 +11,7 @@ mod write;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
-use oncegate_core::idempotency::{
-    RecordId,
-    record::codec::{self, SUMMARY_LEN},
-};
+use oncegate_core::idempotency::{RecordId, record::codec};
 use tokio::sync::Semaphore;
 
 use self::write::{Found, write_row};
@@ -172,11 +169,10 @@ impl<'a> Copier<'a> {
     /// Returns `None` if the source no longer has the row. That is not an error here, because the
     /// row may have expired. The `verify` module later reports any row that vanished too early.
     async fn copy_row(&self, id: &RecordId, listed: &Row) -> Result<Option<Found>, MigrateError> {
-        let may_be_truncated = listed.bytes.len() >= SUMMARY_LEN;
-        let head = if may_be_truncated {
-            self.source.read_head(id).await?
-        } else {
+        let head = if listed.is_whole_in_scan() {
             Some(listed.clone())
+        } else {
+            self.source.read_head(id).await?
         };
         let Some(head) = head else {
             return Ok(None);

@@ -3,6 +3,7 @@
 mod batches;
 mod capacity;
 mod connections;
+mod listings;
 mod locks;
 mod outages;
 mod replication;

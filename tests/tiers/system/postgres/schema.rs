@@ -5,11 +5,11 @@ use crate::support::{
     admin::list_all,
     client::{Req, parallel},
     doctor::{check_status, doctor, row},
-    keys::{expect_success, keys},
+    keys::{expect_success, keys, purge},
     postgres::{POSTGRES_ADDITIONS, PgBouncer, PostgresServer},
-    proxy::ADMIN_TOKEN,
+    proxy::{ADMIN_TOKEN, Proxy},
     repo::{code_blocks, read_repo_file},
-    upstream::Upstream,
+    upstream::{Script, Upstream, incompressible_bytes},
 };
 
 const REFERENCE: &str = "docs/reference/postgresql.md";
@@ -113,8 +113,23 @@ fn role_without_ddl_rights_works_with_the_documented_grants() {
     postgres.sql(grants);
     let proxy = config.start();
     expect_service(&proxy, &upstream, "k1");
+    expect_purge_of_a_long_record(&proxy, &upstream);
     postgres.sql("UPDATE oncegate.records SET expires_at = now()");
     postgres.wait_for(COUNT_ROWS, "0");
+}
+
+/// Uses the statement that reads the records that a scan has cut off.
+fn expect_purge_of_a_long_record(proxy: &Proxy, upstream: &Upstream) {
+    upstream.set_script(Script::on_request(|exchange| {
+        exchange.respond(400, &[], &incompressible_bytes(8_000, 1));
+    }));
+    proxy.send(&Req::pay("long")).assert_executed(400);
+    proxy
+        .send_until_settled(&Req::pay("long"))
+        .assert_replayed(400);
+
+    let output = purge(proxy, "--status 400 --all-ages --reason r");
+    assert!(output.starts_with("purged 1 of 2 "), "{output}");
 }
 
 #[test]
@@ -239,6 +254,7 @@ const PLANT_NAMESAKES: &str = r#"
         EXCEPTION WHEN OTHERS THEN END; END LOOP;
     END $do$;
     CREATE FUNCTION public.unnest(text[]) RETURNS SETOF text LANGUAGE plpgsql AS $$BEGIN RAISE 'planted'; END$$;
+    CREATE FUNCTION public.unnest(bytea[]) RETURNS SETOF bytea LANGUAGE plpgsql AS $$BEGIN RAISE 'planted'; END$$;
     CREATE DOMAIN public.bytea AS pg_catalog.bytea CHECK (false);
     CREATE DOMAIN public.text AS pg_catalog.text CHECK (false);
     CREATE TABLE public.pg_namespace ();
@@ -261,6 +277,7 @@ fn objects_in_the_search_path_are_never_used() {
             .start();
 
         expect_service(&proxy, &upstream, "k1");
+        expect_purge_of_a_long_record(&proxy, &upstream);
         assert!(list_all(&proxy, "state=unknown").is_empty());
 
         let record = format!(
