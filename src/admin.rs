@@ -46,7 +46,7 @@ use oncegate_core::{
 use serde_json::{Value, json};
 use tokio::{
     net::TcpListener,
-    sync::{Notify, mpsc, oneshot},
+    sync::{Notify, Semaphore, mpsc, oneshot},
 };
 
 use self::{
@@ -62,7 +62,10 @@ use crate::{
     file_error,
     jwt::Verifier,
     report::{Checks, FailedCheck, Instances, Report},
-    runtime::shutdown::{Phase, Shutdown},
+    runtime::{
+        blocking,
+        shutdown::{Phase, Shutdown},
+    },
     store::{self, Store, backend::status::StatusRead, checks::unresolved::LatestCount},
     telemetry::{log::with_sources, metrics::Metrics, timestamp},
 };
@@ -280,7 +283,7 @@ impl Admin {
             .route("/livez", get(async || "ok\n"))
             .route("/readyz", get(readyz))
             .route("/startupz", get(startupz))
-            .route("/metrics", get(metrics))
+            .route(server::METRICS_PATH, get(metrics))
             .route("/openapi.json", get(async || Json(&*openapi::DOCUMENT)))
             .method_not_allowed_fallback(method_not_allowed)
             .fallback_service(authenticated)
@@ -332,13 +335,24 @@ fn health_response(reasons: Vec<NotReady>) -> impl IntoResponse {
     (status, Json(body))
 }
 
-async fn metrics(State(admin): State<Arc<Admin>>, headers: HeaderMap) -> impl IntoResponse {
-    let accept = headers
-        .get(header::ACCEPT)
-        .and_then(|accept| accept.to_str().ok());
+async fn metrics(
+    State(admin): State<Arc<Admin>>,
+    headers: HeaderMap,
+) -> Result<impl IntoResponse, ApiError> {
+    static ONE_AT_A_TIME: Semaphore = Semaphore::const_new(1);
 
-    let (content_type, body) = admin.metrics.encode(accept);
-    ([(header::CONTENT_TYPE, content_type)], body)
+    // Each route has dozens of series, and this thread may also serve payments.
+    let encoded = blocking::run_limited(&ONE_AT_A_TIME, move || {
+        let accept = headers
+            .get(header::ACCEPT)
+            .and_then(|accept| accept.to_str().ok());
+        admin.metrics.encode(accept)
+    });
+
+    let (content_type, body) = encoded
+        .await
+        .map_err(|_| ApiError::internal("The metrics cannot be encoded. See the oncegate log."))?;
+    Ok(([(header::CONTENT_TYPE, content_type)], body))
 }
 
 async fn drain(

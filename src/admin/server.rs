@@ -6,6 +6,7 @@
 
 use std::{
     convert::Infallible,
+    mem::DropGuard,
     net::SocketAddr,
     sync::{
         Arc, Weak,
@@ -44,6 +45,8 @@ use crate::{
     runtime::descriptors,
     telemetry::{LogLimiter, log::with_sources},
 };
+
+pub(super) const METRICS_PATH: &str = "/metrics";
 
 const MAX_CONNECTIONS: usize = 64;
 
@@ -243,9 +246,12 @@ impl Connection {
         let request = Request::from_parts(head, buffered_body);
 
         // The handler runs in its own task, so that an operator's change is completed and audited
-        // even if the client disconnects.
+        // even if the client disconnects. A scrape ends with its connection instead, because scrapes
+        // wait for each other, and abandoned ones would pile up.
+        let is_scrape = request.uri().path() == METRICS_PATH;
         let service = TowerToHyperService::new(self.router.clone());
         let handler = tokio::spawn(service.call(request));
+        let _abort = is_scrape.then(|| DropGuard::new(handler.abort_handle(), |task| task.abort()));
         let result = handler
             .await
             .map_err(|_| ApiError::internal("The request handler panicked. See the oncegate log."));

@@ -492,6 +492,34 @@ async fn kept_connection_lasts_until_it_is_idle() {
 }
 
 #[tokio::test]
+async fn scrape_leaves_the_thread_free_and_is_dropped_with_its_connection() {
+    const SCRAPE: &str = "GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n";
+
+    let fixture = Fixture::new(None);
+    let address = fixture.listen().await;
+    let (started, mut scrapes) = mpsc::unbounded_channel();
+    let (resume, resumed) = std::sync::mpsc::channel::<()>();
+    let resumed = parking_lot::Mutex::new(resumed);
+    fixture.admin.metrics.register_sampler(move || {
+        started.send(()).expect("a receiver");
+        let _ = resumed.lock().recv_timeout(Duration::from_secs(30));
+        Vec::new()
+    });
+
+    let _running = connect_and_send(address, SCRAPE).await;
+    scrapes.recv().await;
+    assert_eq!(fixture.get("/livez").await.status, StatusCode::OK);
+
+    let mut abandoned = connect_and_send(address, SCRAPE).await;
+    abandoned.shutdown().await.expect("closed");
+    assert_eq!(abandoned.read(&mut [0]).await.expect("a clean end"), 0);
+
+    drop(resume);
+    assert_eq!(fixture.get("/metrics").await.status, StatusCode::OK);
+    assert_eq!(scrapes.len(), 1);
+}
+
+#[tokio::test]
 async fn all_readiness_reasons_are_documented() {
     let errors: [PingError; _] = [
         || StoreError::Unreachable("".into()),
