@@ -121,6 +121,10 @@ pub(super) fn augment(
         })?;
     }
 
+    // An operation is extended once for each path that shares it.
+    let mut seen = HashSet::new();
+    notes.retain(|note| seen.insert(note.clone()));
+
     let text = match document.syntax {
         Syntax::Json => yaml::to_json(&new_root),
         Syntax::Yaml | Syntax::InvalidJson(_) => yaml::to_yaml(&new_root),
@@ -295,11 +299,7 @@ impl<'a> OperationEditor<'a> {
     fn note_at(&mut self, pointer: &str, message: &str, hint: &str) {
         let pointer = format!("{}{pointer}", self.operation.pointer);
         let note = self.document.message(&pointer, message, hint);
-
-        // An operation is extended once for each path that shares it.
-        if !self.notes.contains(&note) {
-            self.notes.push(note);
-        }
+        self.notes.push(note);
     }
 }
 
