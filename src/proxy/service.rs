@@ -36,7 +36,11 @@ use super::{
     shadow::{self, AdmittedKey},
     simulated,
 };
-use crate::{answer::IdempotencyStatus, fault::Cause, runtime::shutdown::Phase};
+use crate::{
+    answer::IdempotencyStatus,
+    fault::Cause,
+    runtime::{blocking, shutdown::Phase},
+};
 
 pub(crate) enum Prepared<U> {
     Valid(Box<ValidRequest<U>>),
@@ -110,7 +114,8 @@ pub(crate) async fn respond(
     if context.inbound.validated.is_final_recipient {
         access.cause = Some(Cause::no_fault("`Max-Forwards` is 0"));
         let reply = final_recipient_reply();
-        return finish_unrouted(reply, &context.config, &context.inbound.parts, access);
+        let finishing = finish_unrouted(reply, &context.config, &context.inbound.parts, access);
+        return Box::pin(finishing).await;
     }
 
     let is_draining = context.proxy.shutdown.phase() >= Phase::Draining;
@@ -208,7 +213,7 @@ async fn reject_malformed(
     let problem = Problem::protocol_error(*error);
     let no_error_json = None;
     let reply = problem_reply(problem, config, no_error_json, parts, upload, access).await;
-    finish_unrouted(reply, config, parts, access)
+    finish_unrouted(reply, config, parts, access).await
 }
 
 fn final_recipient_reply() -> Reply {
@@ -221,17 +226,25 @@ fn final_recipient_reply() -> Reply {
     }
 }
 
-fn finish_unrouted(
+async fn finish_unrouted(
     mut reply: Reply,
-    config: &ConfigSnapshot,
+    config: &Arc<ConfigSnapshot>,
     request: &Parts,
     access: &mut AccessLog,
 ) -> Response<Body> {
-    let Routed {
-        route, admission, ..
-    } = estimate_route(config, request);
-    access.set_admission(route, config, &request.headers, &admission);
-    if is_enforced(route, &admission) {
+    let estimate = {
+        let (config, request) = (Arc::clone(config), request.clone());
+        move || {
+            let routed = estimate_route(&config, &request);
+            (Arc::clone(routed.route), routed.admission)
+        }
+    };
+    let Ok((route, admission)) = blocking::run_matcher(estimate).await else {
+        return reply.response;
+    };
+
+    access.set_admission(&route, config, &request.headers, &admission);
+    if is_enforced(&route, &admission) {
         add_idempotency_status(&mut reply, request, access);
     }
     reply.response

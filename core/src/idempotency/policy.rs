@@ -5,6 +5,7 @@
 pub mod condition;
 pub mod json_template;
 mod key_rules;
+mod match_budget;
 mod placeholder;
 pub mod probe_plan;
 pub mod response_conditions;
@@ -25,6 +26,7 @@ use self::{
 };
 pub use self::{
     key_rules::{KeyPattern, KeyRules, KeySource},
+    match_budget::MatchBudget,
     upstream_status::{
         ParseStatusError, Preset, STATUS_HEADER, StatusClass, StatusClasses, StatusPattern,
         declares_not_executed,

@@ -260,7 +260,7 @@ impl ClaimGuard {
         }
     }
 
-    /// Checks that `write` agrees with whether the request may have been sent. `Execution` checks
+    /// Checks that `write` agrees with whether the request may have been sent. `Classifier` checks
     /// the reason for a release, because only it has the upstream's result.
     fn assert_may_end_with(&self, write: &Write) {
         debug_assert!(

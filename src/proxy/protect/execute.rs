@@ -11,6 +11,7 @@
 //! - If it cannot be buffered, for example because it is too large, the outcome is stored without a
 //!   body. `streaming` then forwards the body.
 
+mod classifier;
 mod outcome;
 mod recipient;
 mod recording;
@@ -25,14 +26,15 @@ use http_body::Body as _;
 use oncegate_core::{
     idempotency::{
         CancelHeader, Claim, Disposition, NotStored, RecordId, UnknownReason, effect::Effect,
-        policy::response_conditions::ResponseFields,
+        policy::response_conditions::ReleaseCause,
     },
     routes::Route,
 };
 use tokio::{sync::oneshot, time::Instant};
 
 use self::{
-    outcome::{Classified, RequestHashes},
+    classifier::Classified,
+    outcome::RequestHashes,
     recipient::{ClientAnswer, Recipient},
     upstream_call::{BufferedRequest, CallEnd, StampText, UpstreamCall},
     upstream_result::{NotSent, UpstreamResult},
@@ -262,31 +264,45 @@ impl Execution {
         };
         let mut recipient = Recipient::Waiting(sender);
 
+        // The classification may wait for a thread, so the lease is renewed during it too.
+        let (call, classified) = {
+            let work = pin!(async {
+                let call = self
+                    .call_upstream(&guard, request, &mut recipient, &mut release_verification)
+                    .await;
+
+                let needs_cause = release_verification.is_some();
+                let classified = match self.classify(&call.result, needs_cause) {
+                    Some(classified) => classified,
+                    None => Box::pin(self.classify_off_worker(&call.result, needs_cause)).await,
+                };
+                (call, classified)
+            });
+            guard.renew_during(work).await
+        };
+        failpoint::hit(Point::ResponseRead);
+
         let FinishedCall {
             result,
             upstream_time,
             upstream_permit,
-        } = {
-            let call = pin!(self.call_upstream(
-                &guard,
-                request,
-                &mut recipient,
-                &mut release_verification
-            ));
-            guard.renew_during(call).await
-        };
-        failpoint::hit(Point::ResponseRead);
-
+        } = call;
         let Classified {
             mut disposition,
             effect,
-        } = self.classify(&result);
-        self.start_verification(&result, &disposition, effect, release_verification);
+            release_cause,
+        } = classified;
+        let release = release_verification.zip(release_cause);
+        self.start_verification(&result, &disposition, effect, release);
         self.warn_of_unmarked_503(&result, &disposition);
         self.count_response(&result, &disposition);
         self.omit_response_if_short_of_space(&mut disposition);
         self.log_classification(&result, &disposition);
-        self.assert_may_finish(&result, &disposition, &recipient);
+        debug_assert!(
+            !matches!(recipient, Recipient::AwaitingTail { .. })
+                || matches!(disposition, Disposition::Complete(_)),
+            "a response that was marked `executed` early must complete its claim"
+        );
 
         let (if_stored, if_not_stored) = match disposition {
             Disposition::Complete(_) => {
@@ -439,7 +455,7 @@ impl Execution {
         result: &UpstreamResult,
         disposition: &Disposition,
         effect: Effect,
-        release_verification: Option<ReleaseVerification>,
+        release: Option<(ReleaseVerification, ReleaseCause)>,
     ) {
         let verification = self.verification.take();
         let Some(head) = result.head() else {
@@ -458,13 +474,7 @@ impl Execution {
                 }
             }
             Disposition::Release => {
-                if let Some(verification) = release_verification {
-                    let content = self.content_for_conditions(result);
-                    let response = ResponseFields {
-                        headers: &head.headers,
-                        content: content.as_deref(),
-                    };
-                    let cause = self.route.policy.release_cause(head.status, response);
+                if let Some((verification, cause)) = release {
                     verification.start(cause);
                 }
             }
@@ -531,12 +541,12 @@ mod tests {
         proxy::{
             body::Body,
             protect::{
-                claim::tests::{registered, stored_state, unreachable},
+                claim::tests::{lose_record, registered, stored_state, unreachable},
                 operation::tests::operation,
             },
             samples::{Fixture, Options, head},
         },
-        runtime::shutdown::Phase,
+        runtime::{blocking::OUTCOME_MATCH_PERMITS, shutdown::Phase},
         upstream::HttpVersion,
     };
 
@@ -667,6 +677,58 @@ mod tests {
             };
             assert_eq!(stored_state(&fixture).await, Some(unknown));
         }
+    }
+
+    #[tokio::test]
+    async fn response_that_waits_for_a_thread_keeps_its_claim_through_a_disconnect_and_a_drain() {
+        let fixture = Fixture::new(head()).await;
+        let mut route = Route::clone(fixture.route());
+        route.policy.release_if = vec!["body~=busy.{500}.*".parse().unwrap()];
+        let route = Arc::new(route);
+
+        let all = u32::try_from(OUTCOME_MATCH_PERMITS.available_permits()).unwrap();
+        let busy_threads = OUTCOME_MATCH_PERMITS.acquire_many(all).await.unwrap();
+
+        let client = async {
+            let guard = Box::new(registered(&fixture).await);
+            let mut operation = operation(&fixture);
+            operation.route = &route;
+            execute(
+                &operation,
+                guard,
+                Destination::Any,
+                None,
+                &mut fixture.access_log(),
+            )
+            .await
+        };
+        let upstream = async {
+            let (mut peer, _) = fixture.upstream.accept().await.unwrap();
+            peer.read_u8().await.unwrap();
+
+            let response = format!(
+                "HTTP/1.1 200 OK\r\nContent-Length: 1000\r\n\r\n{:.<1000}",
+                "busy"
+            );
+            peer.write_all(response.as_bytes()).await.unwrap();
+            peer.read_to_end(&mut Vec::new()).await.unwrap();
+        };
+        tokio::select! {
+            _ = client => panic!("the response should wait for a thread"),
+            () = upstream => {}
+        }
+        fixture.context.proxy.shutdown.advance(Phase::Draining);
+
+        // Only a renewal can recreate the record, and the wait outlasts every timeout.
+        tokio::time::pause();
+        tokio::time::sleep(2 * fixture.context.config.upstream.settings().max_execution).await;
+        lose_record(&fixture).await;
+        tokio::time::sleep(route.policy.lease).await;
+        assert_eq!(stored_state(&fixture).await, Some(State::Claimed));
+
+        drop(busy_threads);
+        fixture.wait_for_outcome_tasks().await;
+        assert_eq!(stored_state(&fixture).await, None);
     }
 
     #[tokio::test]

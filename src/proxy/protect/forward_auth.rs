@@ -2,7 +2,7 @@
 
 pub(crate) mod stranger;
 
-use std::{borrow::Cow, collections::HashMap, time::Duration};
+use std::{borrow::Cow, collections::HashMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Request, StatusCode, header, request::Parts, response};
@@ -23,7 +23,7 @@ use super::auth_request::{self, AuthError, AuthResponse};
 use crate::{
     fault::{Cause, Fault, LookupKind},
     proxy::{error::LoggedOut, reply::content_coding, request::RequestContext},
-    runtime::boot_time::BootTime,
+    runtime::{blocking, boot_time::BootTime},
     telemetry::LogLimiter,
     upstream::{CheckAnswer, Destination},
 };
@@ -131,7 +131,7 @@ pub(super) async fn look_up(
         Ok(identity) => identity,
         Err(error) => {
             let status = response.head.status;
-            let lookup = without_identity(context, route, settings, response);
+            let lookup = Box::pin(without_identity(context, route, settings, response)).await;
             return lookup.ok_or_else(|| unavailable(IdentityFailure::NoId(status), error));
         }
     };
@@ -149,9 +149,9 @@ pub(super) async fn look_up(
 }
 
 /// Interprets a `response` that has no ID. Returns `None` if it does not refuse the caller either.
-fn without_identity(
+async fn without_identity(
     context: &RequestContext,
-    route: &Route,
+    route: &Arc<Route>,
     settings: &ForwardAuth,
     response: AuthResponse,
 ) -> Option<Lookup> {
@@ -168,8 +168,17 @@ fn without_identity(
         return Some(Lookup::LoggedOut(logged_out));
     }
 
+    let find_refusal = {
+        let (route, head, body) = (
+            Arc::clone(route),
+            response.head.clone(),
+            response.body.clone(),
+        );
+        move || refusal_in_body(&route.policy, &head, &body).cloned()
+    };
+
     // A mistake in the template may get the same error as an expired session.
-    let condition = refusal_in_body(&route.policy, &response.head, &response.body)?;
+    let condition = blocking::run_matcher(find_refusal).await.ok()??;
     let cause = cause_for("matched outcome.release_if");
 
     // Only a client of the lookup's own URL expects an error inside a 200. Any other would take it

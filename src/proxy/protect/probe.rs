@@ -118,7 +118,7 @@ async fn send_probe<'a>(
 
     let (outcome, address) = match probed {
         Some(probed) => (
-            to_outcome(operation, plan, record, probed.outcome),
+            to_outcome(operation, plan, record, probed.outcome).await,
             probed.address,
         ),
         // The process is shutting down.
@@ -135,20 +135,20 @@ async fn send_probe<'a>(
     }
 }
 
-fn to_outcome(
+async fn to_outcome(
     operation: &Operation<'_>,
     plan: &ProbePlan,
     record: &Record,
     result: Result<Proof, Failure>,
 ) -> ProbeOutcome {
     let attempt = record.first_attempt();
-    let policy = &operation.route.policy;
     let record_id = operation.claim_request.id;
     let route = &operation.route.name;
 
     match result {
         Ok(Proof::Executed(_))
-            if !plan.tests_state() && reported_failure::may_be_in(record, policy) =>
+            if !plan.tests_state()
+                && reported_failure::may_be_in(record, operation.route).await =>
         {
             tracing::warn!(
                 %record_id, %route,
@@ -368,7 +368,7 @@ pub(crate) async fn run_for_operator(
         times_down: 0,
         is_refused: false,
         memory: &unlimited_memory,
-        route,
+        route: &Arc::new(route.clone()),
         head,
         caller_headers: &head.headers,
         rewrite,

@@ -15,8 +15,10 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use oncegate_core::{
     idempotency::{
-        Admission, CancelHeader, Message, PassthroughReason, Rejection, identity::key::KeyError,
-        message::request::is_grpc, policy::Mode,
+        Admission, CancelHeader, Message, PassthroughReason, Rejection,
+        identity::key::KeyError,
+        message::request::is_grpc,
+        policy::{MatchBudget, Mode},
     },
     routes::Route,
 };
@@ -24,13 +26,14 @@ use tokio::time::Instant;
 
 use crate::{
     proxy::{
+        ConfigSnapshot,
         access_log::AccessLog,
         body::{self, PeekEnd, Upload},
         observe::missed_when,
         protect::{operation, parsed_body::ParsedBody},
-        request::{RequestContext, request_head},
+        request::{InboundHead, RequestContext, request_head},
     },
-    runtime::blocking,
+    runtime::blocking::{self, WORKER_BUDGET},
 };
 
 pub(super) struct Admitted {
@@ -49,6 +52,50 @@ impl Admitted {
             buffered: None,
             ..self
         }
+    }
+}
+
+/// How a request is admitted before its body has been read.
+struct ByHead {
+    admitted: Admitted,
+    /// See [`Routed::body_limit`](oncegate_core::routes::Routed::body_limit).
+    body_limit: Option<u64>,
+}
+
+impl ByHead {
+    fn new(route: &Arc<Route>, admission: Admission, body_limit: Option<u64>) -> Self {
+        let admitted = Admitted {
+            route: Arc::clone(route),
+            admission,
+            buffered: None,
+            parsed: None,
+        };
+        Self {
+            admitted,
+            body_limit,
+        }
+    }
+
+    /// Returns `None` if matching the key exceeds `budget`.
+    fn decide(config: &ConfigSnapshot, inbound: &InboundHead, budget: MatchBudget) -> Option<Self> {
+        let head = request_head(inbound);
+        let no_body = None;
+        let routed = budget.run(|| config.routes.admit(&head, no_body))?;
+        missed_when::record(config, &routed, &head, no_body);
+
+        Some(Self::new(routed.route, routed.admission, routed.body_limit))
+    }
+
+    async fn decide_off_worker(context: &RequestContext) -> Self {
+        let config = Arc::clone(&context.config);
+        let inbound = Arc::clone(&context.inbound);
+        let decide = move || Self::decide(&config, &inbound, MatchBudget::Unlimited);
+
+        let decided = blocking::run_long_match(decide).await;
+        decided.ok().flatten().unwrap_or_else(|| {
+            let defaults = &context.config.routes.defaults;
+            Self::new(defaults, Admission::Reject(Rejection::Draining), None)
+        })
     }
 }
 
@@ -107,14 +154,12 @@ pub(super) async fn admit(
     let config = &context.config;
     let head = request_head(&context.inbound);
 
-    let no_body = None;
-    let routed = config.routes.admit(&head, no_body);
-    missed_when::record(config, &routed, &head, no_body);
-    let mut admitted = Admitted {
-        route: Arc::clone(routed.route),
-        admission: routed.admission,
-        buffered: None,
-        parsed: None,
+    let ByHead {
+        mut admitted,
+        body_limit,
+    } = match ByHead::decide(config, &context.inbound, WORKER_BUDGET) {
+        Some(by_head) => by_head,
+        None => Box::pin(ByHead::decide_off_worker(context)).await,
     };
     access.set_route(
         &admitted.route,
@@ -126,11 +171,11 @@ pub(super) async fn admit(
     // The futures are boxed, so that other requests do not reserve memory for them.
     let is_enforced_by_head = is_enforced(&admitted.route, &admitted.admission);
     let is_key_in_body = matches!(admitted.admission, Admission::NeedsBody);
-    if routed.body_limit.is_some() || is_key_in_body {
+    if body_limit.is_some() || is_key_in_body {
         // The client may leave while its body is read.
         access.set_admission(&admitted.route, config, head.headers, &admitted.admission);
     }
-    if let Some(limit) = routed.body_limit {
+    if let Some(limit) = body_limit {
         // Several routes are possible. Choosing one needs the body, of at most `limit` bytes.
         admitted = if is_enforced_by_head {
             Box::pin(read_for_when(context, admitted, limit, upload, access)).await
@@ -272,10 +317,10 @@ async fn admit_with_body(
     let config = Arc::clone(&context.config);
     let inbound = Arc::clone(&context.inbound);
     let length = body.len();
-    let decide = move || {
+    let decide = move |budget: MatchBudget| {
         let head = request_head(&inbound);
         let fields = config.routes.read_fields(&head, &body);
-        let routed = config.routes.admit(&head, Some(&fields));
+        let routed = budget.run(|| config.routes.admit(&head, Some(&fields)))?;
         missed_when::record(&config, &routed, &head, Some(&fields));
 
         let (buffered, parsed) = if let Admission::Protect(key) = &routed.admission {
@@ -285,17 +330,17 @@ async fn admit_with_body(
         } else {
             (Some(body.clone()), None)
         };
-        Admitted {
+        Some(Admitted {
             route: Arc::clone(routed.route),
             admission: routed.admission,
             buffered,
             parsed,
-        }
+        })
     };
 
-    // All but small bodies are parsed on another thread, which can fail during shutdown.
-    let decided = blocking::run_parser(length, decide).await;
-    let admitted = decided.unwrap_or_else(|_| by_head.reject(Rejection::Draining));
+    // Large bodies and long matches take another thread, which can fail during shutdown.
+    let decided = blocking::run_parser_and_matcher(length, decide).await;
+    let admitted = decided.unwrap_or_else(|| by_head.reject(Rejection::Draining));
 
     access.set_route(
         &admitted.route,

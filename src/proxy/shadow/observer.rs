@@ -13,6 +13,7 @@ use oncegate_core::{
         Fields, Fingerprint, IdempotencyKey, IdentifiedRequest, Record, Rejection, RequestHead,
         StoredRecord, SwapResult,
         identity::caller::BodyCredentials,
+        policy::MatchBudget,
         protocol::{decide, turns::Turns},
         shadow::{self, ShadowDecision},
     },
@@ -337,23 +338,18 @@ impl Observer {
         let inbound = Arc::clone(&self.inbound);
         let length = body.len();
 
-        let parse = move || {
+        let parse = move |budget: MatchBudget| {
             let head = request::request_head(&inbound);
             let fields = route.read_fields(&head, &body);
-            let key = match known_key {
-                Some(key) => key,
-                None => key_in_body(&route, &head, &fields)?,
+            let key = match &known_key {
+                Some(key) => Ok(key.clone()),
+                None => budget.run(|| key_in_body(&route, &head, &fields))?,
             };
 
-            let credentials = BodyCredentials::read(&route.policy.scope, &key, &fields);
-            Ok(Parsed {
-                key,
-                credentials: credentials.map_err(|error| NoClaim::Rejected(error.into()))?,
-                fingerprint: Fingerprint::from_fields(&route.policy.fingerprint, &head, &fields),
-            })
+            Some(key.and_then(|key| Parsed::new(&route, &head, key, &fields)))
         };
 
-        let parsed = blocking::run_parser(length, parse).await;
+        let parsed = blocking::run_parser_and_matcher(length, parse).await;
         parsed.unwrap_or(Err(NoClaim::NotObserved(Cause::no_fault(
             "oncegate is shutting down",
         ))))
@@ -392,6 +388,23 @@ struct Parsed {
     key: IdempotencyKey,
     credentials: BodyCredentials,
     fingerprint: Fingerprint,
+}
+
+impl Parsed {
+    fn new(
+        route: &Route,
+        head: &RequestHead<'_>,
+        key: IdempotencyKey,
+        body: &Fields<'_>,
+    ) -> Result<Self, NoClaim> {
+        let credentials = BodyCredentials::read(&route.policy.scope, &key, body);
+
+        Ok(Self {
+            key,
+            credentials: credentials.map_err(|error| NoClaim::Rejected(error.into()))?,
+            fingerprint: Fingerprint::from_fields(&route.policy.fingerprint, head, body),
+        })
+    }
 }
 
 fn key_in_body(

@@ -715,7 +715,16 @@ impl Proxy {
 
     /// Returns the user and system CPU time consumed so far.
     pub fn cpu_time(&self) -> Duration {
-        let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.child.id())).unwrap();
+        Self::read_cpu_time(&format!("/proc/{}/stat", self.child.id()))
+    }
+
+    /// Returns the CPU time of the main thread, which is the worker if there is only one.
+    pub fn main_thread_cpu_time(&self) -> Duration {
+        Self::read_cpu_time(&format!("/proc/{0}/task/{0}/stat", self.child.id()))
+    }
+
+    fn read_cpu_time(stat_file: &str) -> Duration {
+        let stat = std::fs::read_to_string(stat_file).unwrap();
         // The process name may contain spaces. `utime` and `stime` are the 12th and 13th columns
         // after its closing parenthesis.
         let columns: Vec<&str> = stat

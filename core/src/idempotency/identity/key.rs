@@ -106,6 +106,15 @@ impl IdempotencyKey {
     /// # Errors
     /// Fails if the value is malformed or violates `rules`.
     pub fn parse(value: &[u8], rules: &KeyRules) -> Result<Self, KeyError> {
+        Self::validate(Self::unquote(value)?, rules)
+    }
+
+    /// Returns whether the header `value` has this key, with or without quotes.
+    pub fn is_in_header(&self, value: &[u8]) -> bool {
+        Self::unquote(value).is_ok_and(|text| text == self.text)
+    }
+
+    fn unquote(value: &[u8]) -> Result<String, KeyError> {
         let value = trim_ows(value);
         if !value.iter().all(|byte| matches!(byte, b' '..=b'~')) {
             return Err(KeyError::Charset);
@@ -114,12 +123,11 @@ impl IdempotencyKey {
             return Err(KeyError::CancelSuffix);
         }
 
-        let key = match value.first() {
-            None => return Err(KeyError::Empty),
-            Some(b'"') => parse_quoted(value)?,
-            Some(_) => parse_bare(value)?,
-        };
-        Self::validate(key, rules)
+        match value.first() {
+            None => Err(KeyError::Empty),
+            Some(b'"') => parse_quoted(value),
+            Some(_) => parse_bare(value),
+        }
     }
 
     /// Accepts a decoded value from the query or body exactly as it is, without trimming or

@@ -5,6 +5,7 @@ use std::{str::FromStr, time::Duration};
 use http::HeaderName;
 use regex::Regex;
 
+use super::match_budget::Size;
 use crate::idempotency::message::{FieldSource, ParseSourceError};
 
 /// The location and format of the idempotency key.
@@ -95,6 +96,7 @@ impl KeyRules {
 pub struct KeyPattern {
     source: String,
     anchored: Regex,
+    size: Size,
 }
 
 impl KeyPattern {
@@ -103,9 +105,10 @@ impl KeyPattern {
     /// # Errors
     /// Fails if `source` is not a valid regular expression.
     pub fn new(source: &str) -> Result<Self, regex::Error> {
-        // Validate the pattern alone first, because `a)(b` would be valid inside the anchoring
+        // Parse the pattern alone first, because `a)(b` would be valid inside the anchoring
         // group.
-        Regex::new(source)?;
+        let parsed =
+            regex_syntax::parse(source).map_err(|error| regex::Error::Syntax(error.to_string()))?;
 
         let anchored = match Regex::new(&format!(r"\A(?:{source})\z")) {
             Ok(anchored) => anchored,
@@ -116,11 +119,12 @@ impl KeyPattern {
         Ok(Self {
             source: source.to_owned(),
             anchored,
+            size: Size::of(&parsed),
         })
     }
 
     pub(crate) fn matches(&self, key: &str) -> bool {
-        self.anchored.is_match(key)
+        self.size.try_charge(key.len()) && self.anchored.is_match(key)
     }
 
     /// Returns the pattern as configured.

@@ -82,8 +82,8 @@ pub(super) struct Renewer<'a> {
 }
 
 impl Renewer<'_> {
-    /// Runs `work`, the upstream call, and returns its output. Meanwhile it renews the lease three
-    /// times per lease period, and whenever a concurrent retry asks for it.
+    /// Runs `work`, the upstream call and its classification, and returns its output. Meanwhile it
+    /// renews the lease three times per lease period, and whenever a concurrent retry asks for it.
     pub(super) async fn renew_during<T>(&self, mut work: Pin<&mut impl Future<Output = T>>) -> T {
         let interval = self.claim.lease / RENEWALS_PER_LEASE;
         let mut delay = interval;

@@ -1,18 +1,17 @@
-//! Decides how an execution ends its claim, and what is stored of its response.
+//! Decides what is stored of an execution's response, and logs how it was classified.
 
 use bytes::Bytes;
 use http::{HeaderName, HeaderValue, Method, StatusCode, header, response};
 use oncegate_core::idempotency::{
     Disposition, HeaderList, NotStored, Outcome, StoredBody, StoredResponse,
-    effect::Effect,
-    policy::{StatusClass, declares_not_executed, response_conditions::ResponseFields},
+    policy::declares_not_executed,
     protocol::decide,
     record::response::{
         BODY_HASH_HEADER, ECHO_HASH_HEADER, is_replayable, replayable_headers, set_trace_link,
     },
 };
 
-use super::{Execution, recipient::Recipient, upstream_result::UpstreamResult};
+use super::{Execution, upstream_result::UpstreamResult};
 use crate::{
     proxy::{
         reply::{self, content_coding},
@@ -20,11 +19,6 @@ use crate::{
     },
     telemetry::LogLimiter,
 };
-
-pub(super) struct Classified {
-    pub(super) disposition: Disposition,
-    pub(super) effect: Effect,
-}
 
 /// Hashes that are stored with the response. They show whether a retry differs from this request in
 /// a part that the fingerprint leaves out.
@@ -42,82 +36,15 @@ impl Execution {
         let content = None;
         let outcome = self.response_outcome(head, body, content);
 
-        match self.decide(outcome) {
-            Disposition::Complete(_) => true,
-            Disposition::Release | Disposition::Unknown { .. } => false,
-        }
-    }
-
-    pub(super) fn classify(&self, result: &UpstreamResult) -> Classified {
-        let policy = &self.route.policy;
-        let content = self.content_for_conditions(result);
-
-        let outcome = self.outcome(result, content.as_deref());
-        let disposition = self.decide(outcome);
-
-        let response = result.head().map(|head| ResponseFields {
-            headers: &head.headers,
-            content: content.as_deref(),
-        });
-        Classified {
-            effect: Effect::of(policy, &disposition, response),
-            disposition,
-        }
-    }
-
-    fn decide(&self, outcome: Outcome<'_>) -> Disposition {
         let request = request_head(&self.inbound);
-        decide::on_outcome(
+        match decide::on_outcome(
             &self.route.policy,
             &request,
             self.inbound.transport,
             outcome,
-        )
-    }
-
-    /// Checks the `disposition` that is about to be stored against the upstream's `result`, and
-    /// against what the client has been told already.
-    pub(super) fn assert_may_finish(
-        &self,
-        result: &UpstreamResult,
-        disposition: &Disposition,
-        recipient: &Recipient,
-    ) {
-        debug_assert!(
-            *disposition != Disposition::Release || self.has_reason_to_release(result),
-            "a claim may be released only if its request was not executed"
-        );
-
-        if let Recipient::AwaitingTail { .. } = recipient {
-            debug_assert!(
-                matches!(disposition, Disposition::Complete(_)),
-                "a response that was marked `executed` early must complete its claim"
-            );
-        }
-    }
-
-    /// Returns whether `result` can justify a release. This does not use `decide::on_outcome`,
-    /// because it serves to check that function.
-    fn has_reason_to_release(&self, result: &UpstreamResult) -> bool {
-        let Some(head) = result.head() else {
-            return matches!(result, UpstreamResult::NotSent(_));
-        };
-
-        let policy = &self.route.policy;
-        let content = self.content_for_conditions(result);
-        let response = ResponseFields {
-            headers: &head.headers,
-            content: content.as_deref(),
-        };
-
-        match policy.outcome.class(head.status, &head.headers) {
-            StatusClass::Release => true,
-            StatusClass::Unknown => false,
-            StatusClass::Store => match policy.class_by_conditions(response) {
-                Some(class) => class == StatusClass::Release,
-                // Only this status can correct a trailing slash, or move a request to HTTPS.
-                None => head.status == StatusCode::MOVED_PERMANENTLY,
-            },
+        ) {
+            Disposition::Complete(_) => true,
+            Disposition::Release | Disposition::Unknown { .. } => false,
         }
     }
 
@@ -171,7 +98,11 @@ impl Execution {
         }
     }
 
-    fn outcome<'r>(&self, result: &'r UpstreamResult, content: Option<&'r [u8]>) -> Outcome<'r> {
+    pub(super) fn outcome<'r>(
+        &self,
+        result: &'r UpstreamResult,
+        content: Option<&'r [u8]>,
+    ) -> Outcome<'r> {
         match result {
             UpstreamResult::NotSent(_) => Outcome::NotSent,
             UpstreamResult::Lost(lost) => Outcome::Lost(lost.reason),

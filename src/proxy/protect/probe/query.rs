@@ -8,20 +8,25 @@
 //! - **A search**, if `probe.match` is set. For example, `GET /orders` lists JSON *elements*, and
 //!   the one that satisfies `probe.match` is the operation.
 
+use std::sync::Arc;
+
 use http::{HeaderValue, StatusCode, header};
-use oncegate_core::idempotency::{
-    ProbePlan, StoredBody, StoredResponse,
-    message::RawJson,
-    policy::{
-        Policy, Written,
-        probe_plan::{Placeholder, ProbePath, ProbeRequest, Search, Values},
+use oncegate_core::{
+    idempotency::{
+        ProbePlan, StoredBody, StoredResponse,
+        message::RawJson,
+        policy::{
+            Policy, Written,
+            probe_plan::{Placeholder, ProbePath, ProbeRequest, Search, Values},
+        },
+        probe::{
+            control::Control,
+            decoy::decoy,
+            verdict::{InconclusiveReason, Verdict},
+        },
+        record::response::{is_replayable, replayable_headers},
     },
-    probe::{
-        control::Control,
-        decoy::decoy,
-        verdict::{InconclusiveReason, Verdict},
-    },
-    record::response::{is_replayable, replayable_headers},
+    routes::Route,
 };
 
 use super::{
@@ -83,12 +88,13 @@ impl<'a> Probe<'a> {
         plan: &ProbePlan,
         subject: &Subject,
     ) -> Result<Proof, Failure> {
-        let policy = &self.requester.route.policy;
+        let route = self.requester.route;
+        let policy = &route.policy;
         let values = &|placeholder: &Placeholder| subject.values.get(placeholder).cloned();
 
         let request = plan.request(values, &subject.literals)?;
         let fetched = self.requester.ask(plan, "probe.path", request).await?;
-        let fetched = without_api_error(policy, "probe.path", fetched)?;
+        let fetched = without_api_error(route, "probe.path", fetched).await?;
 
         let response = fetched.response();
         match plan.verdict(subject.started_at, values, &response) {
@@ -109,12 +115,13 @@ impl<'a> Probe<'a> {
         search: &Search,
         subject: &Subject,
     ) -> Result<Proof, Failure> {
-        let policy = &self.requester.route.policy;
+        let route = self.requester.route;
+        let policy = &route.policy;
         let values = &|placeholder: &Placeholder| subject.values.get(placeholder).cloned();
 
         let request = plan.request(values, &subject.literals)?;
         let results = self.requester.ask(plan, "probe.path", request).await?;
-        let results = without_api_error(policy, "probe.path", results)?;
+        let results = without_api_error(route, "probe.path", results).await?;
 
         // `oncegate explain --probe` shows the element that comes closest to `probe.match`.
         let response = results.response();
@@ -137,18 +144,18 @@ impl<'a> Probe<'a> {
             // is replayed instead of the element.
             (Some(element), Some(fetch_path)) => {
                 let fetched = self.fetch(plan, fetch_path, element, values).await?;
-                without_api_error(policy, "probe.fetch", fetched)?
+                without_api_error(route, "probe.fetch", fetched).await?
             }
             (Some(element), None) if let Some(template) = &search.response => {
                 let json = template.fill_from_element(element)?;
                 let built = results.with_json(json, policy.max_response_body);
-                without_api_error(policy, "probe.response", built)?
+                without_api_error(route, "probe.response", built).await?
             }
             // `probe.results` points to a list in the body. Only the matching element is replayed.
             (Some(element), None) if search.results.is_some() => {
                 let only_element =
                     results.with_json(element.text().to_owned(), policy.max_response_body);
-                without_api_error(policy, "probe.results", only_element)?
+                without_api_error(route, "probe.results", only_element).await?
             }
             // Without `probe.results`, the whole body is the element, and an API error in it is
             // already ruled out. `element` is `None` only in a query by status.
@@ -265,7 +272,7 @@ impl<'a> Probe<'a> {
         let fetched = self.requester.ask(plan, "control", request).await?;
 
         let verdict = plan.control(subject.started_at, values, &fetched.response())?;
-        correct_for_api_error(verdict, &fetched, policy)
+        correct_for_api_error(verdict, &fetched, self.requester.route).await
     }
 }
 
@@ -315,12 +322,12 @@ fn has_control(policy: &Policy, plan: &ProbePlan) -> bool {
 /// - `NotExecuted` becomes `Control::Inconclusive`, because the error may be why nothing was found.
 /// - `Executed` becomes a [`Failure`], because the same request might say "not executed" once the
 ///   API works again. The probe has been shown neither right nor wrong.
-fn correct_for_api_error(
+async fn correct_for_api_error(
     verdict: Control,
     fetched: &Fetched,
-    policy: &Policy,
+    route: &Arc<Route>,
 ) -> Result<Control, Failure> {
-    if let Err(api_error) = fetched.rule_out_api_error(policy) {
+    if let Some(api_error) = fetched.api_error(route).await? {
         let corrected = verdict.despite_failure();
         return corrected.ok_or_else(|| Failure::Inconclusive(format!("control: {api_error}")));
     }
@@ -330,10 +337,14 @@ fn correct_for_api_error(
 
 /// Returns `fetched` unless it has an API error, or cannot be tested for one. `label` names it in
 /// the error, such as `probe.path`.
-fn without_api_error(policy: &Policy, label: &str, fetched: Fetched) -> Result<Fetched, Failure> {
-    match fetched.rule_out_api_error(policy) {
-        Ok(()) => Ok(fetched),
-        Err(api_error) => Err(Failure::Inconclusive(format!("{label}: {api_error}"))),
+async fn without_api_error(
+    route: &Arc<Route>,
+    label: &str,
+    fetched: Fetched,
+) -> Result<Fetched, Failure> {
+    match fetched.api_error(route).await? {
+        None => Ok(fetched),
+        Some(api_error) => Err(Failure::Inconclusive(format!("{label}: {api_error}"))),
     }
 }
 

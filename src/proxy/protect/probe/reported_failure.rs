@@ -6,15 +6,20 @@
 //! Only the latest attempt counts. A retry takes over only after a probe has shown that the earlier
 //! attempts saved nothing, and a retry that is not executed restores their record.
 
+use std::sync::Arc;
+
 use http::HeaderMap;
-use oncegate_core::idempotency::{
-    Policy, Record, State, StoredBody, UnknownReason, policy::response_conditions::ResponseFields,
+use oncegate_core::{
+    idempotency::{
+        Record, State, StoredBody, UnknownReason, policy::response_conditions::ResponseFields,
+    },
+    routes::Route,
 };
 
-use crate::proxy::reply::content_coding;
+use crate::{proxy::reply::content_coding, runtime::blocking};
 
 /// Returns whether `record` is unknown after a response that may match `outcome.unknown_if`.
-pub(super) fn may_be_in(record: &Record, policy: &Policy) -> bool {
+pub(super) async fn may_be_in(record: &Record, route: &Arc<Route>) -> bool {
     let State::Unknown {
         reason: UnknownReason::UpstreamStatus(status),
         response: Some(response),
@@ -34,9 +39,14 @@ pub(super) fn may_be_in(record: &Record, policy: &Policy) -> bool {
         StoredBody::Full { bytes, .. } => content_coding::decode_small(&headers, bytes),
         StoredBody::NotStored(_) | StoredBody::NotLoaded => None,
     };
-    let fields = ResponseFields {
-        headers: &headers,
-        content: content.as_deref(),
+
+    let (route, status) = (Arc::clone(route), *status);
+    let may_match = move || {
+        let fields = ResponseFields {
+            headers: &headers,
+            content: content.as_deref(),
+        };
+        route.policy.may_have_reported_failure(status, fields)
     };
-    policy.may_have_reported_failure(*status, fields)
+    blocking::run_matcher(may_match).await.unwrap_or(true)
 }

@@ -1,5 +1,7 @@
 //! Sends one request of a probe, with the caller's credentials, and reads its response.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, header, request::Parts,
@@ -29,7 +31,7 @@ use crate::{
         protect::auth_request,
         reply::{content_coding, cors},
     },
-    runtime::memory_budget::MemoryBudget,
+    runtime::{blocking, memory_budget::MemoryBudget},
     telemetry::timestamp,
     upstream::{Destination, LastAddress, Upstream, UpstreamBody, UpstreamPermit},
 };
@@ -69,7 +71,7 @@ pub(super) struct Requester<'a> {
     /// Whether a restricted `destination` has failed to accept a request.
     pub(super) is_refused: bool,
     pub(super) memory: &'a MemoryBudget,
-    pub(super) route: &'a Route,
+    pub(super) route: &'a Arc<Route>,
     /// The client's request.
     pub(super) head: &'a Parts,
     /// Its headers, together with those that fields of its body stand for.
@@ -345,20 +347,29 @@ impl Fetched {
         }
     }
 
-    /// Fails if the body has an *API error*, as in a 200 with `{"error": "busy"}`, or cannot be
-    /// tested for one. `outcome.unknown_if` and `outcome.release_if` recognize such errors.
-    pub(super) fn rule_out_api_error(&self, policy: &Policy) -> Result<(), PossibleFailure> {
+    /// Returns the body's *API error*, as in a 200 with `{"error": "busy"}`, or the reason that it
+    /// may have one. `outcome.unknown_if` and `outcome.release_if` recognize such errors.
+    pub(super) async fn api_error(
+        &self,
+        route: &Arc<Route>,
+    ) -> Result<Option<PossibleFailure>, Failure> {
         // A 404 can mean "not executed" although its body describes an error.
         if self.body == StoredBody::NotLoaded {
-            return Ok(());
+            return Ok(None);
         }
 
-        let content = self.content();
-        let fields = ResponseFields {
-            headers: &self.headers,
-            content: content.as_deref(),
+        let route = Arc::clone(route);
+        let (status, headers, content) = (self.status, self.headers.clone(), self.content());
+        let check = move || {
+            let fields = ResponseFields {
+                headers: &headers,
+                content: content.as_deref(),
+            };
+            route.policy.check_probe_body(status, fields).err()
         };
-        policy.check_probe_body(self.status, fields)
+
+        let checked = blocking::run_matcher(check).await;
+        checked.map_err(|_| Failure::inconclusive("oncegate is shutting down"))
     }
 
     pub(super) fn response(&self) -> ProbeResponse<'_> {

@@ -177,8 +177,7 @@ fn quoted_key(policy: &Policy, headers: &HeaderMap, key: &IdempotencyKey) -> Opt
             && let Some(value) = headers.get(name)
             && let Ok(text) = value.to_str().map(str::trim)
             && text.starts_with('"')
-            && let Ok(parsed) = IdempotencyKey::parse(text.as_bytes(), &policy.key)
-            && parsed.as_str() == key.as_str()
+            && key.is_in_header(text.as_bytes())
         {
             return Some(text.to_owned());
         }

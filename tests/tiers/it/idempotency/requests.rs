@@ -9,6 +9,7 @@ mod key_reuse;
 mod key_sources;
 mod key_validation;
 mod keyless_route;
+mod long_matches;
 mod other_headers;
 mod patterns;
 mod record_identity;

@@ -11,6 +11,8 @@ use regex_syntax::{
     hir::{ErrorKind, Hir, Look},
 };
 
+use crate::idempotency::policy::match_budget::Size;
+
 const MAX_SOURCE_BYTES: usize = 1024;
 
 /// A match takes time in proportion to the length of the value and, at worst, to this size.
@@ -24,6 +26,7 @@ const MAX_COMPILED_BYTES: usize = 64 << 10;
 pub struct Pattern {
     source: Arc<str>,
     anchored: Arc<Regex>,
+    size: Size,
 }
 
 /// The reason a text is not a [`Pattern`]. No message quotes the text, which may be a secret.
@@ -72,6 +75,7 @@ impl Pattern {
             .dot_matches_new_line(true)
             .build();
         let parsed = parser.parse(source)?;
+        let size = Size::of(&parsed);
 
         let config = Regex::config()
             .nfa_size_limit(Some(MAX_COMPILED_BYTES))
@@ -86,6 +90,7 @@ impl Pattern {
         Ok(Self {
             source: source.into(),
             anchored: Arc::new(anchored),
+            size,
         })
     }
 
@@ -96,7 +101,8 @@ impl Pattern {
 
     /// Returns whether the pattern matches all of `value`.
     pub fn matches(&self, value: impl AsRef<[u8]>) -> bool {
-        self.anchored.is_match(value.as_ref())
+        let value = value.as_ref();
+        self.size.try_charge(value.len()) && self.anchored.is_match(value)
     }
 }
 
