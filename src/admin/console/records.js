@@ -9,7 +9,7 @@ import { byId, countRecords, element, showNotice, untrusted } from "./dom.js";
 import { listWarning, parseList, pastedList } from "./list.js";
 import { RECORD_PREFIX, displayName, showDetails } from "./record.js";
 import { confirmResolution } from "./resolve.js";
-import { isRecordId, matchingPages, unreadableWarning } from "./search.js";
+import { MAX_PARTIAL_MATCHES, isRecordId, matchingPages, unreadableWarning } from "./search.js";
 import { addRows, listedRecords, markRowsComplete, removeRows, selectedRecords } from "./table.js";
 
 /** A search pauses after this many more rows. Partial matches do not count, as they have their own limit. */
@@ -21,7 +21,9 @@ const RECORD_GONE = "The record is gone: it has expired or was released. A retry
 const WHAT_IS_SEARCHED = "Only references and IDs are searched. A route's “reference” setting chooses its references.";
 const LOOK_UNDER_ALL = "Other records are under All.";
 const ASK_FOR_VERDICTS = "Look each one up in your backend, then record the result.";
-const PARTIAL_OMITTED = "All exact matches are listed, but other matches may be missing. To find those, type more.";
+const PARTIAL_OMITTED =
+  `Every exact match is listed, but only ${MAX_PARTIAL_MATCHES} of the records that contain the text. ` +
+  "To find another, type more of its reference. “oncegate keys list --search” lists them all.";
 const LIST_HINT =
   "A list matches whole references. To find a part or a request ID, remove the double quotes. " +
   "Put them around a reference that contains a comma.";

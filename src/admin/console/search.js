@@ -5,8 +5,8 @@ import { countRecords } from "./dom.js";
 import { exactMatches, looseMatcher, parseList, withoutExactMatch } from "./list.js";
 import { isResolvable } from "./record.js";
 
-/** Once this many records match only in part, the rest of a search looks for exact matches alone. */
-const MAX_PARTIAL_MATCHES = 1000;
+/** The most records that a search lists although they match only in part. More rows are slow to draw. */
+export const MAX_PARTIAL_MATCHES = 100;
 
 export const isRecordId = (query) => /^[0-9a-f]{64}$/i.test(query);
 
@@ -46,21 +46,28 @@ export async function* matchingPages(filter, query, signal) {
   }
 }
 
-/** Like `recordPages`. It goes on to the last page, because any of them can have an exact match. */
+/**
+ * Like `recordPages`, with at most `MAX_PARTIAL_MATCHES`. It goes on to the last page, because any of
+ * them can have an exact match.
+ */
 async function* limitPartialMatches(parameters, signal) {
-  let partialMatches = 0;
+  let room = MAX_PARTIAL_MATCHES;
   let cursor;
   for await (const page of recordPages(parameters, signal)) {
+    const excess = page.partial_matches - room;
+    if (excess > 0) {
+      // The partial matches are at the end of a page.
+      yield { ...page, records: page.records.slice(0, -excess), partial_matches: room, omitsPartialMatches: true };
+      cursor = page.cursor;
+      break;
+    }
+
     yield page;
-    partialMatches += page.partial_matches;
-    cursor = page.cursor;
-    if (partialMatches >= MAX_PARTIAL_MATCHES) break;
+    room -= page.partial_matches;
   }
   if (!cursor) return;
 
-  for await (const page of recordPages({ ...parameters, exact: true, cursor }, signal)) {
-    yield { ...page, omitsPartialMatches: true };
-  }
+  yield* recordPages({ ...parameters, exact: true, cursor }, signal);
 }
 
 /**

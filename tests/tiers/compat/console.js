@@ -477,13 +477,19 @@ const scenarios = {
     await chooseView(page, "All");
     await waitForText(page, "Choose Search");
 
-    for (const order of ["42", "5"]) {
+    // Only 100 orders contain "x", so none is left out, but 101 contain "y".
+    for (const [order, exactRows, omitsRows] of [
+      ["42", 1, true],
+      ["5", 4, true],
+      ["x", 1, false],
+      ["y", 1, true],
+    ]) {
       await scanFor(page, order);
       const references = await listedReferences(page);
-      assert.equal(references[0], order);
-      assert.ok(references.length > 100 && references.length <= 1101, `${references.length} rows`);
-      await waitForText(page, "The first row is an exact match.");
-      assert.equal(await page.getByText("other matches may be missing").count(), order === "42" ? 0 : 1);
+      assert.deepEqual(references.slice(0, exactRows), Array(exactRows).fill(order));
+      assert.equal(references.length, exactRows + 100);
+      await waitForText(page, exactRows > 1 ? "The first 4 rows are exact matches." : "The first row is an exact match.");
+      assert.equal(await page.getByText("only 100 of the records that contain the text").count(), Number(omitsRows));
       await screenshot(page, `exact-${order}`);
     }
 

@@ -536,10 +536,15 @@ fn exact_match_is_the_first_row_among_thousands_of_partial_ones() {
     let proxy = Proxy::builder(&upstream)
         .defaults("reference = ['key', 'json:/order_id']")
         .start();
-    for number in 1..=4000_u128 {
+    let orders = (1..=4000)
+        .map(|number| number.to_string())
+        .chain(["5", "5", "5", "x", "y"].map(str::to_owned))
+        .chain((1..=100).map(|number| format!("x-{number}")))
+        .chain((1..=101).map(|number| format!("y-{number}")));
+    for (number, order) in (1_u128..).zip(orders) {
         // The product has digits that look random, as those of a UUID do.
         let key = number.wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835);
-        let request = payment(&format!("{key:032x}"), &number.to_string());
+        let request = payment(&format!("{key:032x}"), &order);
         proxy.send(&request).assert_executed(201);
     }
 
