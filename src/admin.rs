@@ -232,11 +232,7 @@ impl Admin {
     /// Returns the `failed` checks with the latest periodic count of unknown outcomes.
     pub(crate) fn checks(&self, failed: Vec<FailedCheck>) -> Checks {
         let unknown = self.unknown.get();
-        Checks {
-            failed,
-            unknown,
-            unknown_records: unknown.totals.count,
-        }
+        Checks { failed, unknown }
     }
 
     /// Returns the current rule of the route that `record` names, or the default if it is gone.
@@ -433,10 +429,8 @@ async fn overview(
 async fn report(State(admin): State<Arc<Admin>>) -> Json<Report> {
     let checks = async {
         let failed = admin.readiness_check.failed_checks().await;
-        Checks {
-            unknown_records: admin.unknown.current_number(&admin.store).await,
-            ..admin.checks(failed)
-        }
+        let unknown = admin.unknown.current(&admin.store).await;
+        Checks { failed, unknown }
     };
 
     let (checks, statuses) = tokio::join!(checks, admin.store.read_statuses(Instances::READ_LIMIT));

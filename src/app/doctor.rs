@@ -15,19 +15,20 @@ use oncegate_core::idempotency::{
 };
 
 use super::{certificates, fd_limit};
-pub(crate) use crate::store::{
-    backend::finding::{CheckStatus, Finding},
-    checks::unresolved::{UnknownCount, UnknownTotals},
-};
+pub(crate) use crate::store::backend::finding::{CheckStatus, Finding};
 use crate::{
     admin::token_file::{TokenFile, TokenFileError},
     config::Settings,
+    plural::pluralize,
     proxy::protect::forward_auth::stranger::{StrangerLookup, look_up_stranger},
     report::{Instances, name_list},
     runtime::descriptors,
     store::{
         self, Location,
-        checks::{encryption, id_settings, unresolved},
+        checks::{
+            encryption, id_settings,
+            unresolved::{self, UnknownCount},
+        },
         open,
     },
     telemetry::{log::with_sources, timestamp},
@@ -36,6 +37,8 @@ use crate::{
 };
 
 const UNKNOWN_OUTCOMES: &str = "unknown outcomes";
+pub(crate) const FIX_STORE: &str =
+    "fix any other problems with the store, and run this command again";
 
 /// The result of [`run_checks`].
 pub(crate) struct CheckResults {
@@ -400,11 +403,7 @@ pub(crate) async fn check_unknown_in_store(
     settings: &store::Settings,
     is_store_new: bool,
 ) -> Option<Finding> {
-    let unusable = |error: &dyn Error| {
-        let message = format!("cannot be counted: {}", with_sources(error));
-        let remedy = "fix any other problems with the store, and run this command again";
-        Finding::warning(UNKNOWN_OUTCOMES, message, remedy)
-    };
+    let unusable = |error: &dyn Error| uncounted(&with_sources(error), FIX_STORE);
 
     match settings.location {
         Location::Memory | Location::File(_) => return None,
@@ -439,28 +438,42 @@ pub(crate) async fn check_unknown_in_store(
     })
 }
 
-/// Returns the finding about the unknown records, which is a warning if there are any. They are
-/// counted in the store's index, so the count is only a lower bound unless `is_complete` is set.
+/// Returns the warning that the unknown records cannot be counted, for this `cause`.
+pub(crate) fn uncounted(cause: &str, remedy: &str) -> Finding {
+    let message = format!("cannot be counted: {cause}");
+    Finding::warning(UNKNOWN_OUTCOMES, message, remedy)
+}
+
+/// Returns the finding about the unknown records, which is a warning if there are or may be any.
 pub(crate) fn describe_unknown_count(counted: UnknownCount, is_store_new: bool) -> Finding {
     let check = UNKNOWN_OUTCOMES;
     let UnknownCount {
         totals,
+        unreadable,
         is_complete,
     } = counted;
     let count = totals.count;
     let expiring = totals.expiring;
 
+    if count == 0 && unreadable > 0 {
+        let message = format!(
+            "none found, but {} cannot be read",
+            pluralize(unreadable, "record")
+        );
+        let remedy = "see `oncegate keys list --state unreadable`";
+        return Finding::warning(check, message, remedy);
+    }
     // The first instance builds the index, and only a route that enforces leaves unknown records.
     if count == 0 && (is_complete || is_store_new) {
         return Finding::ok(check, "none");
     }
     if count == 0 {
-        let message = "none found, but the index is not built yet or could not be read";
+        let message = "none found, but the index is not built yet, too large or unreadable";
         let remedy = "check all records with `oncegate keys list --state unknown`";
         return Finding::warning(check, message, remedy);
     }
 
-    let at_least = if is_complete { "" } else { "at least " };
+    let at_least = counted.qualifier();
     let oldest_age = format_whole_seconds(totals.oldest_age);
     let earliest_expiry = format_whole_seconds(totals.earliest_expiry);
     let message = format!(

@@ -1,5 +1,7 @@
 //! `oncegate doctor`: checks a deployment's dependencies and prints the results.
 
+mod unknown_gauges;
+
 use std::{path::PathBuf, time::Duration};
 
 use anstyle::Style;
@@ -15,19 +17,17 @@ use super::{
 };
 use crate::{
     app::{
-        doctor::{
-            self, CheckResults, CheckStatus, Finding, UnknownCount, UnknownTotals, run_checks,
-        },
+        doctor::{self, CheckResults, CheckStatus, FIX_STORE, Finding, run_checks, uncounted},
         unsafe_text::escaped,
     },
     config::{Diagnostic, Flags, Settings, Severity},
     http_client::{Limits, RequestError},
+    store::{Location, checks::unresolved::MAX_PAUSE},
 };
 
-/// The body limit is large because the `/metrics` response grows with the number of routes.
-const LIMITS: Limits = Limits {
+const READYZ_LIMITS: Limits = Limits {
     timeout: Duration::from_secs(3),
-    max_body_bytes: 16 << 20,
+    max_body_bytes: 64 << 10,
 };
 
 /// Check the configuration, upstream, store and system limits
@@ -104,98 +104,82 @@ async fn check_deployment(settings: &Settings) -> Vec<Finding> {
         is_store_new,
     } = run_checks(settings).await;
 
+    let instance = match settings.admin.listen.as_deref() {
+        Some(listen) => Some(Instance::ask(listen).await),
+        None => None,
+    };
+
     if is_store_reachable {
-        findings.extend(check_unknown_records(settings, is_store_new).await);
+        findings.extend(check_unknown_records(settings, instance.as_ref(), is_store_new).await);
+    } else {
+        findings.push(uncounted("the store is unreachable", FIX_STORE));
     }
-    findings.extend(check_running_instance(settings, is_store_new).await);
+    findings.extend(instance.map(|instance| check_readiness(instance, is_store_new)));
     findings
 }
 
-/// Counts unknown records in a shared store, or else from a running instance's metrics. Returns
-/// `None` if there is neither.
-async fn check_unknown_records(settings: &Settings, is_store_new: bool) -> Option<Finding> {
+/// The admin API of the local instance, which may not be running.
+struct Instance {
+    address: String,
+    /// The response to `/readyz`.
+    readiness: Result<(StatusCode, String), RequestError>,
+}
+
+impl Instance {
+    async fn ask(listen: &str) -> Self {
+        let address = admin_client::connect_address(listen);
+        let readiness = admin_client::get(&address, "/readyz", READYZ_LIMITS).await;
+        Self { address, readiness }
+    }
+}
+
+/// Counts unknown records in a shared store, or else takes the count of the running `instance`.
+/// Returns `None` only if there can be no records.
+async fn check_unknown_records(
+    settings: &Settings,
+    instance: Option<&Instance>,
+    is_store_new: bool,
+) -> Option<Finding> {
     if let Some(finding) = doctor::check_unknown_in_store(&settings.store, is_store_new).await {
         return Some(finding);
     }
 
-    let address = admin_client::connect_address(settings.admin.listen.as_deref()?);
-    let response = admin_client::get(&address, "/metrics", LIMITS).await;
-    let Ok((StatusCode::OK, text)) = response else {
-        return None;
+    let Some(Instance { address, readiness }) = instance else {
+        return (!is_store_new).then(|| uncounted("the admin API is disabled", "set admin.listen"));
     };
-
-    let counted = Metrics { text }.unknown_count();
-    Some(doctor::describe_unknown_count(counted, is_store_new))
-}
-
-/// The response of `/metrics`, in the Prometheus text format.
-struct Metrics {
-    text: String,
-}
-
-/// One line of a gauge, such as `oncegate_unknown_records{route="pay"} 2`.
-struct Sample<'a> {
-    /// The text between the name and the value, which names the route.
-    labels: &'a str,
-    value: f64,
-}
-
-impl Metrics {
-    const UNKNOWN_RECORDS: &str = "oncegate_unknown_records";
-
-    fn unknown_count(&self) -> UnknownCount {
-        let ages = self.durations("oncegate_unknown_oldest_age_seconds");
-        let expiries = self.durations("oncegate_unknown_earliest_expiry_seconds");
-
-        let totals = UnknownTotals {
-            count: self.sum(Self::UNKNOWN_RECORDS) as u32,
-            expiring: self.sum("oncegate_unknown_expiring_records") as u32,
-            oldest_age: ages.into_iter().max().unwrap_or_default(),
-            earliest_expiry: expiries.into_iter().min().unwrap_or_default(),
-        };
-
-        let is_complete = self.sum("oncegate_unknown_index_complete") > 0.0;
-        UnknownCount {
-            totals,
-            is_complete,
+    match readiness {
+        Ok(_) => {}
+        // A memory store ends with its instance.
+        Err(RequestError::Connect(_)) if settings.store.location == Location::Memory => {
+            return None;
+        }
+        Err(RequestError::Connect(_)) if is_store_new => return None,
+        Err(_) => {
+            let remedy = "run this command again while the instance is running";
+            return Some(uncounted("no instance answers", remedy));
         }
     }
 
-    fn sum(&self, gauge: &str) -> f64 {
-        self.samples(gauge).map(|sample| sample.value).sum()
-    }
-
-    /// Returns the values of a gauge in seconds. Omits routes without unknown records, whose values
-    /// have no meaning.
-    fn durations(&self, gauge: &str) -> Vec<Duration> {
-        self.samples(gauge)
-            .filter(|sample| self.has_unknown_records(sample.labels))
-            .filter_map(|sample| Duration::try_from_secs_f64(sample.value).ok())
-            .collect()
-    }
-
-    fn has_unknown_records(&self, labels: &str) -> bool {
-        self.samples(Self::UNKNOWN_RECORDS)
-            .any(|sample| sample.labels == labels && sample.value > 0.0)
-    }
-
-    fn samples(&self, gauge: &str) -> impl Iterator<Item = Sample<'_>> {
-        self.text.lines().filter_map(move |line| {
-            let (labels, value) = line.strip_prefix(gauge)?.rsplit_once(' ')?;
-            let value = value.parse().ok()?;
-            Some(Sample { labels, value })
-        })
-    }
+    Some(match unknown_gauges::fetch(address).await {
+        Ok(counted) => {
+            let mut finding = doctor::describe_unknown_count(counted, is_store_new);
+            if finding.severity == CheckStatus::Ok {
+                finding.message += &format!(
+                    " in the last count (every {} s or sooner)",
+                    MAX_PAUSE.as_secs()
+                );
+            }
+            finding
+        }
+        Err(cause) => uncounted(&cause, "see `oncegate keys list --state unknown`"),
+    })
 }
 
-/// Queries `/readyz`. Returns `None` if the admin API is disabled.
-async fn check_running_instance(settings: &Settings, is_store_new: bool) -> Option<Finding> {
+fn check_readiness(instance: Instance, is_store_new: bool) -> Finding {
     const CHECK: &str = "instance";
 
-    let address = admin_client::connect_address(settings.admin.listen.as_deref()?);
-    let response = admin_client::get(&address, "/readyz", LIMITS).await;
-
-    let finding = match response {
+    let Instance { address, readiness } = instance;
+    match readiness {
         Ok((StatusCode::OK, _)) => Finding::ok(CHECK, format!("ready (admin API at {address})")),
         Ok((status, body)) => {
             let message = format!(
@@ -223,8 +207,7 @@ async fn check_running_instance(settings: &Settings, is_store_new: bool) -> Opti
             let message = admin_client::describe_error(&address, &error);
             Finding::error(CHECK, message, "check admin.listen")
         }
-    };
-    Some(finding)
+    }
 }
 
 fn verdict(status: CheckStatus) -> &'static str {

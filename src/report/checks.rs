@@ -27,9 +27,7 @@ const MEMORY: Duration = Duration::from_mins(RECENT_MINUTES as u64);
 /// The admin API supplies the results that need a reply from the store.
 pub(crate) struct Checks {
     pub(crate) failed: Vec<FailedCheck>,
-    /// The latest periodic count, which has the age of the oldest unknown outcome.
     pub(crate) unknown: UnknownCount,
-    pub(crate) unknown_records: u32,
 }
 
 pub(crate) enum FailedCheck {

@@ -63,7 +63,9 @@ pub(super) enum Kind<'a> {
     },
     Bypassed(u64),
     ReloadFailed,
-    Unresolved(u64),
+    Unresolved(UnknownCount),
+    /// No outcome is known to be unknown, but the count may have missed some.
+    Uncounted,
     #[strum(serialize = "unresolved")]
     LongUnresolved(UnknownCount),
     HealthCheck(CheckResult),
@@ -107,7 +109,8 @@ impl Kind<'_> {
             Self::Bypassed(count) | Self::ShadowDuplicates { count, .. } => {
                 (*count > 0).then_some(Error)
             }
-            Self::Unresolved(count) => (*count > 0).then_some(Warning),
+            Self::Unresolved(unknown) => (unknown.totals.count > 0).then_some(Warning),
+            Self::Uncounted => Some(Note),
             Self::UntrustedProxy(proxy) if proxy.has_most_requests => Some(Error),
             // Any client on a private network can cause this, so it must not fail the check.
             Self::UntrustedProxy(_) => Some(Warning),
@@ -141,10 +144,17 @@ impl Kind<'_> {
     }
 
     fn unresolved(checks: &checks::Checks) -> Self {
-        if checks.unknown.totals.oldest_age > MAX_UNKNOWN_AGE {
-            return Self::LongUnresolved(checks.unknown);
+        let unknown = checks.unknown;
+        if unknown.totals.oldest_age > MAX_UNKNOWN_AGE {
+            return Self::LongUnresolved(unknown);
         }
-        Self::Unresolved(checks.unknown_records.into())
+
+        // An outage of the store is a finding of its own, and explains the missing count.
+        let is_store_down = checks.failed.iter().any(|check| check.is_store_outage());
+        if unknown.totals.count == 0 && !unknown.is_exact() && !is_store_down {
+            return Self::Uncounted;
+        }
+        Self::Unresolved(unknown)
     }
 }
 
@@ -361,7 +371,7 @@ mod tests {
     #[test]
     fn unknown_outcome_is_an_error_after_15_minutes() {
         for (age, severity, title) in [
-            (900, Warning, "2 unknown outcomes to resolve"),
+            (900, Warning, "at least 2 unknown outcomes to resolve"),
             (
                 901,
                 Error,
@@ -377,9 +387,9 @@ mod tests {
                 failed: Vec::new(),
                 unknown: UnknownCount {
                     totals,
+                    unreadable: 0,
                     is_complete: false,
                 },
-                unknown_records: 2,
             });
             assert_eq!(kind.severity(WallMillis(0)), Some(severity));
 

@@ -76,7 +76,7 @@ impl Reporter {
             summary: instance.summary(&own_findings, &routes),
             instances: others.list(&status),
             store_id: proxy.store.id(),
-            unknown_records: instance.checks.unknown_records,
+            unknown_records: instance.checks.unknown.totals.count,
             routes,
             unmatched: proxy.observations.busiest_unmatched(),
         }

@@ -149,9 +149,13 @@ impl Kind<'_> {
             }
             Self::Bypassed(count) => requests(count, "bypassed the store in the last 24 hours"),
             Self::ReloadFailed => "refused a reload, and may be unable to restart".to_owned(),
-            Self::Unresolved(count) => pluralize(count, "unknown outcome") + " to resolve",
+            Self::Unresolved(unknown) => {
+                let outcomes = pluralize(unknown.totals.count, "unknown outcome");
+                format!("{}{outcomes} to resolve", unknown.qualifier())
+            }
+            Self::Uncounted => "cannot tell whether any outcome is unknown".to_owned(),
             Self::LongUnresolved(unknown) => {
-                let bound = if unknown.is_complete { "" } else { "at least " };
+                let bound = unknown.qualifier();
                 let outcomes = match unknown.totals.count {
                     1 => "1 outcome is".to_owned(),
                     count => format!("{count} outcomes are"),
@@ -228,6 +232,7 @@ impl Kind<'_> {
             Self::ReloadFailed => {
                 "correct or restore the file, and run `oncegate reload`, which shows any error"
             }
+            Self::Uncounted => "run `oncegate doctor`, which names the cause",
             Self::Unresolved(_) | Self::LongUnresolved(_) => {
                 "use the console, or start with `oncegate keys list --state unknown` \
                  (docs/guides/unknown-outcomes.md)"

@@ -4,7 +4,11 @@
 //! polling. A background task does that, reports unknown records as metrics and log events, and
 //! rebuilds the index if it is incomplete.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use arc_swap::ArcSwap;
 use oncegate_core::{
@@ -39,7 +43,7 @@ const MIN_PAUSE: Duration = Duration::from_secs(5);
 /// The pause is this many times as long as the last count took, within [`MIN_PAUSE`] and
 /// [`MAX_PAUSE`].
 const PAUSE_FACTOR: u32 = 20;
-const MAX_PAUSE: Duration = Duration::from_secs(15);
+pub(crate) const MAX_PAUSE: Duration = Duration::from_secs(15);
 
 /// A rebuild step and the pause after it take this many times as long as the step alone, which
 /// limits the load on the store.
@@ -129,6 +133,7 @@ impl UnknownTotals {
 #[derive(Debug, Default)]
 struct Snapshot {
     records: BTreeMap<RecordId, UnknownRecord>,
+    unreadable: BTreeSet<RecordId>,
     /// False if the index is incomplete, could not be read, or has too many entries.
     is_complete: bool,
 }
@@ -155,9 +160,11 @@ impl Snapshot {
 
             let now = timestamp::now();
             for listed in &page.records {
-                if let Ok(summary) = &listed.summary
-                    && let Some(record) = UnknownRecord::new(summary, now)
-                {
+                let Ok(summary) = &listed.summary else {
+                    self.unreadable.insert(listed.id);
+                    continue;
+                };
+                if let Some(record) = UnknownRecord::new(summary, now) {
                     self.records.insert(listed.id, record);
                 }
             }
@@ -182,6 +189,7 @@ impl Snapshot {
         }
         UnknownCount {
             totals,
+            unreadable: self.unreadable.len() as u32,
             is_complete: self.is_complete,
         }
     }
@@ -212,8 +220,22 @@ impl Snapshot {
 pub struct UnknownCount {
     /// The totals over all routes.
     pub totals: UnknownTotals,
-    /// Whether the totals include every unknown record.
+    /// The number of entries in the index whose records cannot be decoded, and may be unknown too.
+    pub unreadable: u32,
+    /// Whether the count covers the whole store.
     pub is_complete: bool,
+}
+
+impl UnknownCount {
+    /// Returns whether the totals certainly include every unknown record.
+    pub(crate) fn is_exact(&self) -> bool {
+        self.is_complete && self.unreadable == 0
+    }
+
+    /// Returns the words that precede the number in a message.
+    pub(crate) fn qualifier(&self) -> &'static str {
+        if self.is_exact() { "" } else { "at least " }
+    }
 }
 
 /// Makes one count, independently of the background task.
@@ -237,19 +259,24 @@ impl LatestCount {
         self.0.load().count
     }
 
-    /// Returns the number of unknown records. It counts them again if that is cheap, so that the
-    /// first ones show at once.
-    pub(crate) async fn current_number(&self, store: &Store) -> u32 {
+    /// Like [`get`](Self::get), but counts again if that is cheap, so that the first unknown records
+    /// show at once.
+    pub(crate) async fn current(&self, store: &Store) -> UnknownCount {
         const MAX_WAIT: Duration = Duration::from_secs(1);
 
-        let latest = self.get().totals.count;
-        if latest as usize >= PAGE_SIZE {
+        let latest = self.get();
+        if latest.totals.count as usize >= PAGE_SIZE {
             return latest;
         }
 
         match timeout(MAX_WAIT, count(store)).await {
-            Ok(current) if current.is_complete => current.totals.count,
-            Ok(partial) => partial.totals.count.max(latest),
+            Ok(current) if current.is_complete || current.totals.count > latest.totals.count => {
+                current
+            }
+            Ok(_) => UnknownCount {
+                is_complete: false,
+                ..latest
+            },
             Err(_) => latest,
         }
     }
@@ -291,8 +318,8 @@ pub(crate) fn spawn_watcher(
         // `Watcher::count` takes an incomplete previous snapshot as a sign of an outage, and may
         // then wait. The first count follows no outage, so this snapshot is marked as complete.
         previous: Snapshot {
-            records: BTreeMap::new(),
             is_complete: true,
+            ..Snapshot::default()
         },
         error_log: LogLimiter::new(),
     };
@@ -489,6 +516,11 @@ impl Gauges {
             }
         }
 
+        samples.push(Sample::gauge(
+            "oncegate_unknown_unreadable_records",
+            "Records that may be unknown, but are not counted because they cannot be decoded",
+            f64::from(self.count.unreadable),
+        ));
         samples.push(Sample::gauge(
             "oncegate_unknown_index_complete",
             "1 if the last count of unknown records covered the whole store, otherwise 0",

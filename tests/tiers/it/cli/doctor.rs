@@ -3,8 +3,10 @@
 use crate::support::{
     client::Req,
     doctor::{check_status, doctor, row},
+    metrics::Scrape,
     proxy::{Proxy, ProxyBuilder, run_cli},
     report::wait_for_findings,
+    scripts::execute_and_disconnect,
     upstream::{Script, Upstream, refused_port},
 };
 
@@ -182,4 +184,73 @@ fn unknown_store_format_fails_doctor_and_startup() {
 
     std::fs::remove_file(file).unwrap();
     config.start().send(&Req::pay("k1")).assert_executed(201);
+}
+
+/// Returns the row about unknown outcomes, for an instance whose admin API is at `address`.
+fn unknown_outcomes(config: &ProxyBuilder, address: &str) -> String {
+    let config = config
+        .clone()
+        .set("admin", &format!("listen = '{address}'"));
+    config.write();
+    row(&doctor(&config.file()).1, "unknown outcomes")
+}
+
+#[test]
+fn unknown_outcome_is_reported_among_thousands_of_routes() {
+    let upstream = Upstream::start(execute_and_disconnect());
+    let mut config = Proxy::builder(&upstream).store("file:records.db");
+    for number in 0..2000 {
+        // Each series repeats the name, so `/metrics` grows as it does with many more routes.
+        config = config.route(&format!("name = 'r{number:063}'\npath = '/r{number}'"));
+    }
+    let mut proxy = config.start();
+    let response = proxy.send(&Req::post("/r1999").auth("a").key("k"));
+    assert_eq!(response.idempotency_status(), "unknown");
+
+    // An instance counts at its start, so few of the large scrapes are needed.
+    proxy.kill_9();
+    proxy.restart();
+    proxy.wait_until("the outcome is counted", || {
+        let metrics = proxy.admin_get("/metrics").text();
+        assert!(metrics.len() > 16 << 20, "{}", metrics.len());
+        metrics.contains("oncegate_unknown_index_complete 1")
+    });
+
+    let row = unknown_outcomes(&config, &proxy.admin_address());
+    assert!(row.contains("\"1 unresolved, 0 near the end"), "{row}");
+    assert!(row.contains("the first expires in 23h"), "{row}");
+}
+
+#[test]
+fn unknown_outcomes_that_cannot_be_counted_get_a_warning_with_the_cause() {
+    let upstream = Upstream::payments();
+    let config = Proxy::builder(&upstream).store("file:records.db");
+    let expect = |config: &ProxyBuilder, address: &str, text: &str| {
+        let row = unknown_outcomes(config, address);
+        assert!(row.contains(text) && row.contains("\"warn\""), "{row}");
+    };
+
+    let proxy = config.start();
+    proxy.send(&Req::pay("k1")).assert_executed(201);
+    proxy.wait_until("the first count has ended", || {
+        Scrape::fetch(&proxy).get("oncegate_unknown_index_complete") == 1.0
+    });
+    let row = unknown_outcomes(&config, &proxy.admin_address());
+    assert!(row.contains("none in the last count"), "{row}");
+
+    expect(&config, "", "the admin API is disabled");
+
+    let other_server = Upstream::start(Script::on_request(|exchange| {
+        exchange.respond(503, &[], b"");
+    }));
+    let address = other_server.address().to_string();
+    expect(&config, &address, "answered /metrics with 503");
+
+    // The store of a killed instance is the most likely to have unknown outcomes.
+    drop(proxy);
+    let address = format!("127.0.0.1:{}", refused_port());
+    expect(&config, &address, "no instance answers");
+
+    let config = config.store(&format!("redis://{address}/0"));
+    expect(&config, &address, "the store is unreachable");
 }

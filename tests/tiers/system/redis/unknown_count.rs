@@ -12,6 +12,7 @@ use crate::support::{
     metrics::Scrape,
     proxy::{ADMIN_TOKEN, Proxy, run_cli},
     redis::{RedisServer, key_beside, partition_keys},
+    report::{fetch, kinds, report},
     scripts::execute_and_disconnect,
     sync::Latch,
     upstream::{Script, Upstream},
@@ -198,6 +199,8 @@ fn lost_index_hides_no_record_and_clears_no_warning() {
         (gauge(&proxy, "records"), gauge(&proxy, "expiring_records")),
         (3.0, 1.0)
     );
+    let text = report(&proxy, &[]);
+    assert!(text.contains("least 3 unknown outcomes"), "{text}");
     proxy.wait_log_text("cannot maintain the index");
     proxy
         .send(&Req::pay("k1"))
@@ -250,5 +253,25 @@ fn operator_can_request_a_rebuild() {
     assert_eq!(id_of(&single_record(&proxy, "state=unknown")), id);
     proxy.wait_until("the entry is restored", || {
         redis.command(&["ZRANGE", index, "0", "-1"]).contains(&id)
+    });
+}
+
+#[test]
+fn unknown_record_that_cannot_be_read_is_not_reported_as_none() {
+    let (redis, upstream) = (
+        RedisServer::start(),
+        Upstream::start(execute_and_disconnect()),
+    );
+    let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
+    wait_index_complete(&proxy, 1.0);
+    assert_eq!(proxy.send(&Req::pay("k1")).idempotency_status(), "unknown");
+
+    redis.command(&["SET", &redis.record_keys()[0], "no record", "KEEPTTL"]);
+
+    let found = row(&doctor(&proxy.config.file()).1, "unknown outcomes");
+    assert!(found.contains("1 record cannot be read"), "{found}");
+    assert!(kinds(&fetch(&proxy)).contains(&"uncounted"));
+    proxy.wait_until("the record is counted", || {
+        Scrape::fetch(&proxy).get("oncegate_unknown_unreadable_records") == 1.0
     });
 }
