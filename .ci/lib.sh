@@ -69,6 +69,10 @@ need() {
     has "$program" || printf '%s\n' "${packages[@]:-$program}"
 }
 
+need_browser() {
+    has chromium-browser || has google-chrome || need chromium chromium fonts-dejavu-core
+}
+
 need_python() { python_with_venv >/dev/null || printf '%s\n' python3 python3-venv; }
 
 need_postgres() {

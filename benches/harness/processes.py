@@ -89,6 +89,10 @@ class Process:
         files = (file for entry in self.proc_entries() for file in entry.glob("task/*/schedstat"))
         return sum(int(text.split()[0]) for text in map(read_proc, files) if text) / 1e3
 
+    def main_thread_cpu(self) -> float:
+        """Returns the CPU time of the main thread, in microseconds."""
+        return int(read_proc(Path(f"/proc/{self.child.pid}/schedstat")).split()[0]) / 1e3
+
     def cpu_with_ended_children(self):
         """Returns the CPU time in microseconds, but only as precisely as the kernel's ticks."""
         ticks = sum(int(count) for entry in self.proc_entries() for count in read_stat(entry)[CPU_TICKS])
