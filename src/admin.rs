@@ -61,7 +61,7 @@ use self::{
 use crate::{
     file_error,
     jwt::Verifier,
-    report::{Checks, FailedCheck, Instances, Report},
+    report::{Checks, FailedCheck, Report},
     runtime::{
         blocking,
         shutdown::{Phase, Shutdown},
@@ -433,7 +433,7 @@ async fn report(State(admin): State<Arc<Admin>>) -> Json<Report> {
         Checks { failed, unknown }
     };
 
-    let (checks, statuses) = tokio::join!(checks, admin.store.read_statuses(Instances::READ_LIMIT));
+    let (checks, statuses) = tokio::join!(checks, admin.store.read_statuses(store::STATUS_TIMEOUT));
     Json((admin.report)(checks, statuses))
 }
 

@@ -69,8 +69,8 @@ use crate::{
 /// How many times a read starts on a record that keeps changing while it is being read.
 const MAX_READ_ATTEMPTS: usize = 4;
 
-/// The longest that statuses may delay a report or a reload, whatever `store.timeout` is.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+/// The longest that a status may take to write, or may delay a report, whatever `store.timeout` is.
+pub(crate) const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Linearizable record storage with expiry, timed by the backend's clock.
 ///
@@ -237,14 +237,19 @@ impl Store {
     pub(crate) async fn write_status(
         &self,
         id: &InstanceId,
-        status: Option<&[u8]>,
+        status: &[u8],
     ) -> Result<(), StoreError> {
-        within_status_timeout(self.backend()?.write_status(id, status)).await
+        within(STATUS_TIMEOUT, self.backend()?.write_status(id, status)).await
+    }
+
+    /// See [`Backend::remove_status`].
+    pub(crate) async fn remove_status(&self, id: &InstanceId) -> Result<(), StoreError> {
+        self.backend()?.remove_status(id).await
     }
 
     /// See [`Backend::read_statuses`].
-    pub(crate) async fn read_statuses(&self, limit: usize) -> StatusRead {
-        within_status_timeout(self.backend()?.read_statuses(limit)).await
+    pub(crate) async fn read_statuses(&self, max_wait: Duration) -> StatusRead {
+        within(max_wait, self.backend()?.read_statuses()).await
     }
 
     /// Checks that the store is reachable and can accept claims. Used for readiness.
@@ -368,13 +373,12 @@ impl Store {
     }
 }
 
-async fn within_status_timeout<T>(
+async fn within<T>(
+    max_wait: Duration,
     operation: impl Future<Output = Result<T, StoreError>>,
 ) -> Result<T, StoreError> {
-    let timed_out = |_| StoreError::no_reply(format!("no reply within {STATUS_TIMEOUT:?}"));
-    timeout(STATUS_TIMEOUT, operation)
-        .await
-        .map_err(timed_out)?
+    let timed_out = |_| StoreError::no_reply(format!("no reply within {max_wait:?}"));
+    timeout(max_wait, operation).await.map_err(timed_out)?
 }
 
 #[cfg(test)]

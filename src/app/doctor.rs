@@ -99,8 +99,7 @@ pub(crate) async fn run_checks(settings: &Settings) -> CheckResults {
 /// Nothing here is an error, or `oncegate doctor && oncegate reload` could not end a difference.
 async fn check_instances(settings: &Settings) -> Vec<Finding> {
     let check = "instances";
-    let stored = open::read_statuses(&settings.store, Instances::READ_LIMIT).await;
-    let instances = Instances::decode(stored);
+    let instances = Instances::decode(open::read_statuses(&settings.store).await);
     let mut findings = Vec::new();
 
     if let Some(found) = instances.disagreement() {

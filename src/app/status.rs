@@ -7,7 +7,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     admin::{Admin, api_types::Reloaded},
-    report::{FailedCheck, Instances, Reporter},
+    report::{FailedCheck, Reporter},
     runtime::shutdown::{Phase, Shutdown},
     store::Store,
     telemetry::log::with_sources,
@@ -70,7 +70,7 @@ impl StatusWriter {
 
     /// Adds the instances that lack this one's routes to `reloaded`.
     pub(super) async fn add_other_instances(&self, reloaded: &mut Reloaded) {
-        let stored = self.store.read_statuses(Instances::READ_LIMIT).await;
+        let stored = self.store.read_statuses(crate::store::STATUS_TIMEOUT).await;
 
         let others = self.reporter.others(stored);
         reloaded.other_instances = others.without_routes(&self.reporter.digests());
@@ -89,7 +89,7 @@ impl StatusWriter {
             return;
         };
 
-        let written = self.store.write_status(&self.reporter.id, Some(&status));
+        let written = self.store.write_status(&self.reporter.id, &status);
         let Err(error) = written.await else {
             *failures = 0;
             return;
@@ -108,6 +108,6 @@ impl StatusWriter {
         let _no_write = self.failures.lock().await;
 
         // If this fails, the status expires.
-        let _ = self.store.write_status(&self.reporter.id, None).await;
+        let _ = self.store.remove_status(&self.reporter.id).await;
     }
 }

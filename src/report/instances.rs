@@ -8,10 +8,11 @@ use super::{
     document::{FindingReport, InstanceReport, Party, Severity},
     status::Status,
 };
-use crate::{plural::pluralize, store::backend::status::StatusRead, telemetry::log::with_sources};
-
-/// Any further statuses are not read, which bounds the work of a report.
-const MAX_STATUSES: usize = 1000;
+use crate::{
+    plural::pluralize,
+    store::backend::status::{READ_LIMIT, StatusRead},
+    telemetry::log::with_sources,
+};
 
 /// How many instances or routes one finding names.
 const MAX_NAMES: usize = 5;
@@ -29,9 +30,6 @@ pub(crate) struct Instances {
 }
 
 impl Instances {
-    /// How many statuses to read. The last one shows that there are too many.
-    pub(crate) const READ_LIMIT: usize = MAX_STATUSES + 1;
-
     /// The cure for differing digests, which a variable in `mode` or another key can cause too.
     pub(crate) const REMEDY: &str = "give every instance the same file, variables and \
                                      `store.hash_key`, and reload or restart it";
@@ -53,8 +51,9 @@ impl Instances {
         let mut statuses = Vec::from_iter(stored.iter().filter_map(Status::decode));
         statuses.sort_by_cached_key(Status::name);
         let gap = match stored.len() - statuses.len() {
-            _ if stored.len() > MAX_STATUSES => Some(format!(
-                "there are over {MAX_STATUSES} statuses, so instances may be missing"
+            _ if stored.len() >= READ_LIMIT => Some(format!(
+                "there are over {} statuses, so instances may be missing",
+                READ_LIMIT - 1
             )),
             0 => None,
             1 => Some("1 status cannot be read, so an instance may be missing".to_owned()),
@@ -403,7 +402,7 @@ mod tests {
 
     #[test]
     fn many_statuses_give_short_findings() {
-        let others = (0..Instances::READ_LIMIT).map(|number| shadowing(&format!("b{number}"), 0));
+        let others = (0..READ_LIMIT).map(|number| shadowing(&format!("b{number}"), 0));
 
         let findings = findings(json!({}), others);
 

@@ -279,19 +279,19 @@ pub trait Backend: Send + Sync + 'static {
         self.swap_settings(expected, Some(new)).await
     }
 
-    /// Stores the [`status`] of an instance, even if the store is full. `None` removes it.
-    ///
-    /// A backend that only one instance can open needs neither this nor [`Self::read_statuses`].
-    async fn write_status(
-        &self,
-        _id: &InstanceId,
-        _status: Option<&[u8]>,
-    ) -> Result<(), StoreError> {
+    /// Stores the [`status`] of an instance, even if the store is full. A backend that only one
+    /// instance can open needs no statuses.
+    async fn write_status(&self, _id: &InstanceId, _status: &[u8]) -> Result<(), StoreError> {
         Ok(())
     }
 
-    /// Returns up to `limit` (at least 1) statuses that have not expired.
-    async fn read_statuses(&self, _limit: usize) -> StatusRead {
+    /// Removes the status of an instance, if it has one.
+    async fn remove_status(&self, _id: &InstanceId) -> Result<(), StoreError> {
+        Ok(())
+    }
+
+    /// Returns the statuses that have not expired, up to the limit that [`status`] sets.
+    async fn read_statuses(&self) -> StatusRead {
         Ok(Vec::new())
     }
 

@@ -225,10 +225,10 @@ pub async fn check_credentials(settings: Settings) -> Result<(), String> {
     }
 }
 
-/// Returns up to `limit` statuses of a shared store, without writing to it.
-pub(crate) async fn read_statuses(settings: &Settings, limit: usize) -> StatusRead {
+/// Returns the statuses of a shared store, without writing to it.
+pub(crate) async fn read_statuses(settings: &Settings) -> StatusRead {
     match open_read_only(settings).await {
-        Ok(backend) => backend.read_statuses(limit).await,
+        Ok(backend) => backend.read_statuses().await,
         Err(error) => Err(StoreError::Unreachable(error.to_string().into())),
     }
 }

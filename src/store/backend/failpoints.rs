@@ -112,12 +112,16 @@ impl Backend for Failpoints {
         self.inner.swap_settings_read_write(expected, new).await
     }
 
-    async fn write_status(&self, id: &InstanceId, status: Option<&[u8]>) -> Result<(), StoreError> {
+    async fn write_status(&self, id: &InstanceId, status: &[u8]) -> Result<(), StoreError> {
         self.inner.write_status(id, status).await
     }
 
-    async fn read_statuses(&self, limit: usize) -> StatusRead {
-        self.inner.read_statuses(limit).await
+    async fn remove_status(&self, id: &InstanceId) -> Result<(), StoreError> {
+        self.inner.remove_status(id).await
+    }
+
+    async fn read_statuses(&self) -> StatusRead {
+        self.inner.read_statuses().await
     }
 
     async fn health(&self) -> Result<Health, StoreError> {

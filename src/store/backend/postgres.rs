@@ -317,12 +317,16 @@ impl Backend for PostgresBackend {
         Ok(stored.map_err(|_| unexpected_reply())?.map(Bytes::from))
     }
 
-    async fn write_status(&self, id: &InstanceId, status: Option<&[u8]>) -> Result<(), StoreError> {
+    async fn write_status(&self, id: &InstanceId, status: &[u8]) -> Result<(), StoreError> {
         status::write(&self.pool, &self.namespace, id, status).await
     }
 
-    async fn read_statuses(&self, limit: usize) -> StatusRead {
-        status::read(&self.pool, &self.namespace, limit).await
+    async fn remove_status(&self, id: &InstanceId) -> Result<(), StoreError> {
+        status::remove(&self.pool, &self.namespace, id).await
+    }
+
+    async fn read_statuses(&self) -> StatusRead {
+        status::read(&self.pool, &self.namespace).await
     }
 
     /// Also starts the deletion of expired rows, because a running proxy calls this about once per

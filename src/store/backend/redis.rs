@@ -172,12 +172,16 @@ impl Backend for RedisBackend {
         self.router.remove_mark_copies().await
     }
 
-    async fn write_status(&self, id: &InstanceId, status: Option<&[u8]>) -> Result<(), StoreError> {
+    async fn write_status(&self, id: &InstanceId, status: &[u8]) -> Result<(), StoreError> {
         self.router.write_status(id, status).await
     }
 
-    async fn read_statuses(&self, limit: usize) -> StatusRead {
-        self.router.read_statuses(limit).await
+    async fn remove_status(&self, id: &InstanceId) -> Result<(), StoreError> {
+        self.router.remove_status(id).await
+    }
+
+    async fn read_statuses(&self) -> StatusRead {
+        self.router.read_statuses().await
     }
 
     async fn health(&self) -> Result<Health, StoreError> {

@@ -13,6 +13,10 @@ pub(super) const STATUS_LIFETIME: Duration = Duration::from_secs(40);
 
 pub(crate) const MAX_STATUS_LEN: usize = 4 << 10;
 
+/// How many statuses are read, which bounds the work of a report. The last one only shows that
+/// there are too many.
+pub(crate) const READ_LIMIT: usize = 1001;
+
 /// Identifies one start of one instance.
 pub(crate) type InstanceId = [u8; 16];
 

@@ -14,7 +14,9 @@ use super::{
 use crate::{
     store::{
         StoreError,
-        backend::status::{InstanceId, MAX_STATUS_LEN, STATUS_LIFETIME, StatusRead, StoredStatus},
+        backend::status::{
+            InstanceId, MAX_STATUS_LEN, READ_LIMIT, STATUS_LIFETIME, StatusRead, StoredStatus,
+        },
     },
     telemetry::timestamp,
 };
@@ -31,15 +33,12 @@ impl Router {
     pub(super) async fn write_status(
         &self,
         id: &InstanceId,
-        status: Option<&[u8]>,
+        status: &[u8],
     ) -> Result<(), StoreError> {
         let id = hex::encode(id);
         let (index, key) = (self.status_key(INDEX), self.status_key(&id));
         let sender = self.status_sender(&index);
 
-        let Some(status) = status else {
-            return sender.query(pipe().del(&key).zrem(&index, &id)).await;
-        };
         let expiry = ("PX", codec::millis(STATUS_LIFETIME));
         allow_oom(sender, "SET", &key, (status, expiry)).await?;
 
@@ -62,12 +61,20 @@ impl Router {
         Ok(())
     }
 
-    pub(super) async fn read_statuses(&self, limit: usize) -> StatusRead {
+    pub(super) async fn remove_status(&self, id: &InstanceId) -> Result<(), StoreError> {
+        let id = hex::encode(id);
+        let (index, key) = (self.status_key(INDEX), self.status_key(&id));
+
+        let sender = self.status_sender(&index);
+        sender.query(pipe().del(&key).zrem(&index, &id)).await
+    }
+
+    pub(super) async fn read_statuses(&self) -> StatusRead {
         let index = self.status_key(INDEX);
         let sender = self.status_sender(&index);
 
         let mut newest = cmd("ZRANGE");
-        newest.arg(&index).arg(0).arg(limit - 1).arg("REV");
+        newest.arg(&index).arg(0).arg(READ_LIMIT - 1).arg("REV");
         let ids: Vec<Vec<u8>> = match sender.command(newest).await {
             // That error's own message would blame a record.
             Err(StoreError::Corrupt(_)) => {
