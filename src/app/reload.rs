@@ -57,13 +57,11 @@ impl App {
         let mut reply = result.map_err(|error| error.with_diagnostics());
         let status = self.status.clone();
         tokio::spawn(async move {
-            if let Some(status) = &status {
-                status.update().await;
+            if let Some(status) = status {
+                let awaited = reply.as_mut().ok().filter(|_| request.is_some());
+                status.after_reload(awaited).await;
             }
             if let Some(request) = request {
-                if let (Some(status), Ok(reloaded)) = (&status, &mut reply) {
-                    status.add_other_instances(reloaded).await;
-                }
                 // The send fails only if nothing waits for the reply any more.
                 let _ = request.reply.send(reply);
             }

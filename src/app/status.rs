@@ -2,7 +2,11 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tokio::{sync::Mutex, task::spawn_blocking, time::sleep};
+use tokio::{
+    sync::Mutex,
+    task::spawn_blocking,
+    time::{Instant, sleep, timeout_at},
+};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -17,6 +21,9 @@ const INTERVAL: Duration = Duration::from_secs(10);
 
 /// After this many failed writes in a row, the previous status is about to expire.
 const FAILURES_TO_WARN: u32 = 3;
+
+/// How long the answer to a reload waits for the store, in total.
+const RELOAD_WAIT: Duration = Duration::from_secs(1);
 
 pub(super) struct StatusWriter {
     store: Arc<Store>,
@@ -59,22 +66,28 @@ impl StatusWriter {
                 () = shutdown.reached(Phase::NotReady), if !is_draining => is_draining = true,
                 () = self.stop.cancelled() => return,
             }
-            self.update().await;
+            Arc::clone(&self).update().await;
         }
     }
 
-    /// Writes the status with the current results of the readiness checks.
-    pub(super) async fn update(&self) {
-        self.write(self.admin.failed_checks().await).await;
+    /// Writes the status, and meanwhile adds the instances that lack its routes to `reply`.
+    pub(super) async fn after_reload(self: Arc<Self>, reply: Option<&mut Reloaded>) {
+        // As a task, a slow write still finishes after the answer.
+        let update = tokio::spawn(Arc::clone(&self).update());
+        let deadline = Instant::now() + RELOAD_WAIT;
+
+        if let Some(reply) = reply {
+            let stored = self.store.read_statuses(RELOAD_WAIT).await;
+            let others = self.reporter.others(stored);
+            reply.other_instances = others.without_routes(&self.reporter.digests());
+            reply.warnings.extend(others.gap);
+        }
+        let _ = timeout_at(deadline, update).await;
     }
 
-    /// Adds the instances that lack this one's routes to `reloaded`.
-    pub(super) async fn add_other_instances(&self, reloaded: &mut Reloaded) {
-        let stored = self.store.read_statuses(crate::store::STATUS_TIMEOUT).await;
-
-        let others = self.reporter.others(stored);
-        reloaded.other_instances = others.without_routes(&self.reporter.digests());
-        reloaded.warnings.extend(others.gap);
+    /// Writes the status with the current results of the readiness checks.
+    async fn update(self: Arc<Self>) {
+        self.write(self.admin.failed_checks().await).await;
     }
 
     async fn write(&self, failed: Vec<FailedCheck>) {

@@ -102,6 +102,10 @@ fn status_of_many_routes_keeps_its_limit_and_still_reveals_a_difference() {
 
     second.send(&Req::pay("k1")).assert_executed(201);
     reload(&second, &config("off"));
+    // On a busy machine, this status can take longer than a reload waits for it.
+    first.wait_until("the status has the new mode", || {
+        finding(&first, "instances-differ").is_some()
+    });
 
     let text = store.read_status(&instance_id(&second));
     assert!(text.len() <= MAX_STATUS_BYTES, "{}", text.len());

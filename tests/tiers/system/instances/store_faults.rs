@@ -128,6 +128,26 @@ fn report_shows_this_instance_while_the_store_is_down() {
 }
 
 #[test]
+fn reload_gives_up_on_a_frozen_store_whatever_its_timeout() {
+    let (store, upstream) = (SharedStore::redis(), Upstream::payments());
+    let config = |mode| with_route(store.proxy(&upstream), mode).set("store", "timeout = '5s'");
+    let proxy = config("enforce").start();
+    let SharedStore::Redis(redis) = &store else {
+        unreachable!()
+    };
+
+    redis.pause();
+    let output = reload(&proxy, &config("off"));
+    assert_contains(output.stdout + &output.stderr, "no reply within 1s");
+    proxy.send(&Req::pay("k1")).assert_unmarked(201);
+
+    redis.resume();
+    proxy.wait_until("the status has the new mode", || {
+        lists(&proxy, &[&proxy]) && store.status_of(&proxy)["routes"]["pay"]["mode"] == "off"
+    });
+}
+
+#[test]
 fn status_does_not_wait_for_a_redis_replica() {
     let (mut store, upstream) = (SharedStore::sentinel(), Upstream::payments());
     let [first, second] = start(&store, &upstream, ["enforce", "enforce"]);
