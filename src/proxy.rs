@@ -22,7 +22,7 @@ use std::{
     collections::{BTreeMap, HashMap},
     path::PathBuf,
     sync::{
-        Arc, Once,
+        Arc, Once, OnceLock,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::Duration,
@@ -33,8 +33,9 @@ use oncegate_core::{
     idempotency::{
         ClaimRequest, HashKey, IdentifiedRequest, RouteName, WallMillis,
         identity::parts::{ComparedParts, PartsKey},
+        policy::Mode,
     },
-    routes::{Route, RouteTable},
+    routes::{Route, RouteDigests, RouteTable},
 };
 use tokio_util::task::TaskTracker;
 
@@ -140,6 +141,9 @@ pub struct ConfigSnapshot {
     pub settings: Settings,
     /// `[[route]]` and `[defaults]`
     pub routes: RouteTable,
+    /// The [default mode](RouteTable::default_mode) of `routes`.
+    pub(crate) default_mode: Mode,
+    digests: OnceLock<RouteDigests>,
     /// The upstream client and its connection pool.
     pub upstream: Arc<Upstream>,
     /// A client for each entry of [`Settings::lookup_services`]. Only probes use them.
@@ -205,6 +209,8 @@ impl ConfigSnapshot {
 
         Self {
             usage: routes.all().map(|_| Arc::default()).collect(),
+            default_mode: routes.default_mode(),
+            digests: OnceLock::new(),
             lookup_services,
             settings,
             routes,
@@ -217,6 +223,19 @@ impl ConfigSnapshot {
             route_metrics,
             observations,
             recent_answers,
+        }
+    }
+
+    /// Returns the digests of the routes. They are kept, because a reload cannot change `key`.
+    pub(crate) fn digests(&self, key: &HashKey) -> &RouteDigests {
+        self.digests.get_or_init(|| self.routes.digests(key))
+    }
+
+    /// Returns the mode by which instances are compared, both in statuses and by the alert.
+    pub(crate) fn compared_mode(&self, route: &Route) -> Mode {
+        match route.template() {
+            Some(_) => route.active_mode(),
+            None => self.default_mode,
         }
     }
 

@@ -93,26 +93,17 @@ impl<'a> Instance<'a> {
     }
 }
 
-/// Returns the mode by which instances are compared, both in statuses and by the alert.
-fn compared_mode(route: &Route, default_mode: Mode) -> Mode {
-    match route.template() {
-        Some(_) => route.active_mode(),
-        None => default_mode,
-    }
-}
-
 /// Returns the metrics that show each route's mode, and [`Traffic::is_failing`].
 pub(crate) fn samples(proxy: &Proxy) -> Vec<Sample> {
     let config = proxy.config.load();
     let traffic = Traffic::read(&config, timestamp::now());
-    let default_mode = config.routes.default_mode();
 
     let mut samples = Vec::new();
     for (route, traffic) in config.routes.all().zip(traffic) {
         let help = "The route's current mode; always 1";
         let mode = Sample::gauge("oncegate_route_mode", help, 1.0)
             .with_label("route", traffic.route)
-            .with_label("mode", compared_mode(route, default_mode).as_str());
+            .with_label("mode", config.compared_mode(route).as_str());
         samples.push(mode);
 
         let help = "1 if the route's recent failures fail `oncegate report --check`, otherwise 0";

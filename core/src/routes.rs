@@ -217,7 +217,7 @@ impl RouteTable {
             return Some(AllOff::Mode);
         }
 
-        match Overlaps::new(self.all()).reachability(&self.defaults) {
+        match self.reachability_of_defaults() {
             Reachability::Reachable => None,
             Reachability::NoMethods => Some(AllOff::NoMethods),
             Reachability::HiddenBy(covering) => Some(AllOff::HiddenBy(covering.first()?.index)),
@@ -230,7 +230,7 @@ impl RouteTable {
             return route.policy.mode;
         }
 
-        match Overlaps::new(self.all()).reachability(route) {
+        match self.reachability_of_defaults() {
             Reachability::Reachable => route.policy.mode,
             Reachability::NoMethods | Reachability::HiddenBy(_) => Mode::Off,
         }

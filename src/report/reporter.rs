@@ -9,7 +9,6 @@ use tokio::time::Instant;
 use super::{
     Instance,
     checks::Checks,
-    compared_mode,
     counts::Counts,
     document::Report,
     findings::Finding,
@@ -54,7 +53,7 @@ impl Reporter {
 
     pub(crate) fn digests(&self) -> RouteDigests {
         let config = self.proxy.config.load();
-        config.routes.digests(&self.proxy.hash_key)
+        config.digests(&self.proxy.hash_key).clone()
     }
 
     pub(crate) fn report(&self, checks: Checks, others: &Instances) -> Report {
@@ -89,11 +88,9 @@ impl Reporter {
     }
 
     fn status(&self, config: &ConfigSnapshot, findings: &[Finding<'_>]) -> Status {
-        let table = &config.routes;
-        let (digests, default_mode) = (table.digests(&self.proxy.hash_key), table.default_mode());
-
-        let routes = table.all().map(|route| {
-            let mode = compared_mode(route, default_mode);
+        let digests = config.digests(&self.proxy.hash_key);
+        let routes = config.routes.all().map(|route| {
+            let mode = config.compared_mode(route);
             let counts = Counts::read(config, route);
             (route.name.to_string(), RouteStatus { mode, counts })
         });
@@ -106,10 +103,10 @@ impl Reporter {
             address: self.address.clone(),
             build: word(&format!("{}{commit}", env!("CARGO_PKG_VERSION"))),
             draining: self.proxy.shutdown.phase() > Phase::Running,
-            mode_age_ms: codec::millis(self.mode_age(&digests)),
+            mode_age_ms: codec::millis(self.mode_age(digests)),
             errors: errors.map(|finding| finding.name().to_owned()).collect(),
-            digests,
-            default_mode,
+            digests: digests.clone(),
+            default_mode: config.default_mode,
             omitted_routes: 0,
             routes: routes.collect(),
             age: Duration::ZERO,

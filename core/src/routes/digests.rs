@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Overlaps, Reachability, Route, RouteTable};
+use super::{Reachability, Route, RouteTable};
 use crate::idempotency::{HashKey, identity::digest::Digest, policy::Mode};
 
 /// The result of [`RouteTable::digests`], in hex.
@@ -32,7 +32,7 @@ impl RouteTable {
     /// Returns the mode for the requests of a route that this table lacks. It is that of
     /// `[defaults]`, or the weakest of the routes that take all of its requests, like `/{*rest}`.
     pub fn default_mode(&self) -> Mode {
-        match Overlaps::new(self.all()).reachability(&self.defaults) {
+        match self.reachability_of_defaults() {
             Reachability::Reachable => self.defaults.policy.mode,
             Reachability::NoMethods => Mode::Off,
             Reachability::HiddenBy(routes) => [Mode::Off, Mode::Shadow]

@@ -12,7 +12,7 @@ mod index;
 use http::Method;
 
 use self::index::Index;
-use super::{HostPattern, Matcher, Route};
+use super::{HostPattern, Matcher, Route, RouteTable};
 use crate::idempotency::policy::{Written, condition::Condition};
 
 /// Whether any request can get a route.
@@ -128,6 +128,15 @@ impl<'t> Overlaps<'t> {
 /// Returns whether one of `routes` lists `method`.
 fn lists(routes: &[&Route], method: &Method) -> bool {
     routes.iter().any(|route| route.policy.has_method(method))
+}
+
+impl RouteTable {
+    pub(super) fn reachability_of_defaults(&self) -> Reachability<'_> {
+        // Every report asks this, so only the routes that can hide `[defaults]` are indexed.
+        let both = [&self.defaults.matcher; 2];
+        let catch_alls = self.all().filter(|route| route.matcher.covers(both));
+        Overlaps::new(catch_alls).reachability(&self.defaults)
+    }
 }
 
 impl Route {
