@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 use self::status::StatusWriter;
 pub(crate) use self::{control_loop::run, error::AppError};
 use crate::{
-    admin::{Admin, MakeReport, ReloadRequest},
+    admin::{Admin, ReloadRequest},
     config::{Diagnostic, Revision, Settings, Severity},
     jwt::Verifier,
     proxy::{ConfigSnapshot, Proxy},
@@ -132,10 +132,6 @@ async fn open_store(
     } else {
         Ok(store::open_or_retry(&settings.store, memory, &runtimes).await)
     }
-}
-
-fn make_report(reporter: Arc<Reporter>) -> MakeReport {
-    Box::new(move |checks, statuses| reporter.report(checks, &reporter.others(statuses)))
 }
 
 fn has_enforcing_route(settings: &Settings) -> bool {
@@ -279,12 +275,13 @@ impl App {
             &metrics,
             shutdown.clone(),
         );
+        let admin_reporter = Arc::clone(&reporter);
         let admin = Admin::new(
             Arc::clone(&store),
             shutdown.clone(),
             reloads,
             Arc::clone(&metrics),
-            make_report(Arc::clone(&reporter)),
+            Box::new(move |checks, statuses| admin_reporter.report(checks, statuses)),
             unknown,
         );
         admin.apply_settings(&settings.admin);

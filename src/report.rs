@@ -51,8 +51,10 @@ struct Instance<'a> {
     checks: Checks,
     /// The recent requests of each route, by the route's index.
     traffic: Vec<Traffic<'a>>,
-    /// The sums over the other instances, by the route's name and its mode there.
-    other_counts: HashMap<(&'a str, Mode), Counts>,
+    /// The counts of each route, by the route's index.
+    counts: Vec<Counts>,
+    /// The sums over all instances, by the route's name and its mode there.
+    totals: HashMap<(&'a str, Mode), Counts>,
     now: WallMillis,
 }
 
@@ -65,10 +67,16 @@ impl<'a> Instance<'a> {
     ) -> Self {
         checks.add_local(proxy, &config.upstream);
 
-        let mut other_counts: HashMap<_, Counts> = HashMap::new();
+        let routes = || config.routes.all();
+        let counts = Vec::from_iter(routes().map(|route| Counts::read(config, route)));
+
+        let mut totals: HashMap<_, Counts> = HashMap::new();
+        let mut add = |key, counts| totals.entry(key).or_default().add_all(counts);
+        for (route, counts) in routes().zip(&counts) {
+            add((&*route.name.0, route.policy.mode), counts);
+        }
         for (name, route) in others.iter().flat_map(|status| &status.routes) {
-            let sum = other_counts.entry((name.as_str(), route.mode)).or_default();
-            sum.add_all(&route.counts);
+            add((name.as_str(), route.mode), &route.counts);
         }
 
         let now = timestamp::now();
@@ -77,19 +85,15 @@ impl<'a> Instance<'a> {
             config,
             checks,
             traffic: Traffic::read(config, now),
-            other_counts,
+            counts,
+            totals,
             now,
         }
     }
 
     /// Returns the sums over all instances that have `route` in `mode`, if there are any.
-    fn total(&self, route: &Route, mode: Mode) -> Option<Counts> {
-        let mut total = self.other_counts.get(&(&*route.name.0, mode)).cloned();
-        if route.policy.mode == mode {
-            let own = Counts::read(self.config, route);
-            total.get_or_insert_default().add_all(&own);
-        }
-        total
+    fn total<'s>(&'s self, route: &'s Route, mode: Mode) -> Option<&'s Counts> {
+        self.totals.get(&(&*route.name.0, mode))
     }
 }
 

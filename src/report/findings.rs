@@ -238,8 +238,9 @@ impl Instance<'_> {
             kinds.extend(Risk::of(&route.policy).into_iter().map(Kind::Risk));
         }
         // Without any here, those of another instance are the finding `other-instance`.
-        if counts.shadow.accepted_repeats > 0 {
-            let total = self.total(route, Mode::Shadow).unwrap_or_default();
+        if counts.shadow.accepted_repeats > 0
+            && let Some(total) = self.total(route, Mode::Shadow)
+        {
             kinds.push(Kind::ShadowDuplicates {
                 count: total.get("accepted_repeats"),
                 has_hashes: total.get("repeated_hashes") > 0,

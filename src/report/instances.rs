@@ -1,11 +1,14 @@
 //! Compares the statuses of the live instances, and words what that shows.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, iter, time::Duration};
 
 use oncegate_core::routes::RouteDigests;
 
 use super::{
-    document::{FindingReport, InstanceReport, Party, Severity},
+    document::{
+        FindingReport, InstanceReport, Party,
+        Severity::{self, Error, Note, Warning},
+    },
     status::Status,
 };
 use crate::{
@@ -85,84 +88,99 @@ impl Instances {
     }
 
     /// Returns the findings about these instances as seen by `own`, which is not among them.
-    pub(super) fn findings(&self, own: &Status) -> Vec<FindingReport> {
-        let own_if_serving = (!own.draining).then_some(own);
-        let serving = Vec::from_iter(own_if_serving.into_iter().chain(self.serving()));
-        let mut findings = Vec::from_iter(differing_modes(&serving));
+    pub(super) fn findings(&self, own: &Status) -> impl Iterator<Item = FindingReport> {
+        let serving = Vec::from_iter(self.with(own).filter(|status| !status.draining));
+        let errors = self.statuses.iter().map(|other| other_errors(other, own));
+        let notes = [
+            self.other_routes(own),
+            self.other_builds(own),
+            self.truncated(),
+            self.unreadable(),
+        ];
 
-        for status in &self.statuses {
-            let kinds = Vec::from_iter(status.errors.difference(&own.errors).cloned());
-            if !kinds.is_empty() {
-                let (name, kinds) = (status.name(), kinds.join(", "));
-                let title = format!("the instance {name} has errors: {kinds}");
-                let remedy = "for the details, run `oncegate report` on that instance";
-                findings.push(finding("other-instance", Severity::Error, title, remedy));
-            }
-        }
+        let all = [differing_modes(&serving)].into_iter().chain(errors);
+        all.chain(notes).flatten()
+    }
 
-        let mut note = |kind, title, remedy| {
-            findings.push(finding(kind, Severity::Note, title, remedy));
-        };
-        if let Some(names) = name_list(self.without_routes(&own.digests)) {
-            let title = format!("other routes run on {names}");
-            note("other-routes", title, Self::REMEDY);
-        }
-        let other_builds = self.serving().filter(|status| status.build != own.build);
-        if let Some(names) = name_list(other_builds.map(Status::name)) {
-            let remedy = "finish the upgrade (docs/upgrading.md)";
-            note(
-                "other-builds",
-                format!("other builds run on {names}"),
-                remedy,
-            );
-        }
+    /// Returns `own`, and then the other instances.
+    pub(super) fn with<'a>(&'a self, own: &'a Status) -> impl Iterator<Item = &'a Status> {
+        iter::once(own).chain(&self.statuses)
+    }
+
+    fn other_routes(&self, own: &Status) -> Option<FindingReport> {
+        let names = name_list(self.without_routes(&own.digests))?;
+
+        let title = format!("other routes run on {names}");
+        Some(finding("other-routes", Note, &title, Self::REMEDY))
+    }
+
+    fn other_builds(&self, own: &Status) -> Option<FindingReport> {
+        let others = self.serving().filter(|status| status.build != own.build);
+
+        let title = format!(
+            "other builds run on {}",
+            name_list(others.map(Status::name))?
+        );
+        let remedy = "finish the upgrade (docs/upgrading.md)";
+        Some(finding("other-builds", Note, &title, remedy))
+    }
+
+    fn truncated(&self) -> Option<FindingReport> {
         let truncated = self.statuses.iter().filter(|one| one.omitted_routes > 0);
-        let omissions = truncated.map(|status| {
+        let omissions = name_list(truncated.map(|status| {
             let routes = pluralize(status.omitted_routes, "route");
             format!("{routes} of {}", status.name())
-        });
-        if let Some(omissions) = name_list(omissions) {
-            let title =
-                format!("a status is limited to 4 KiB, so the counts leave out {omissions}");
-            let remedy = "the metrics have the counts of every route";
-            note("status-truncated", title, remedy);
-        }
-        if let Some(gap) = &self.gap {
-            let remedy = "this report covers only the instances that it lists, or only this one";
-            note("status-unreadable", gap.clone(), remedy);
-        }
-        findings
+        }))?;
+
+        let title = format!("a status is limited to 4 KiB, so the counts leave out {omissions}");
+        let remedy = "the metrics have the counts of every route";
+        Some(finding("status-truncated", Note, &title, remedy))
     }
 
-    /// Returns the list of instances, which starts with `own`.
-    pub(super) fn list(&self, own: &Status) -> Vec<InstanceReport> {
-        let describe = |status: &Status| {
-            let (is_this, age_seconds) = (status.id == own.id, status.age.as_secs());
-            let mut text = format!("oncegate {}, ", status.build);
-            if is_this {
-                text += "this instance";
-            } else {
-                text += &format!("updated {age_seconds} s ago");
-            }
-            if status.draining {
-                text += ", draining";
-            }
+    fn unreadable(&self) -> Option<FindingReport> {
+        let remedy = "this report covers only the instances that it lists, or only this one";
+        Some(finding(
+            "status-unreadable",
+            Note,
+            self.gap.as_ref()?,
+            remedy,
+        ))
+    }
+}
 
-            InstanceReport {
-                id: status.id.clone(),
-                name: status.name(),
-                build: status.build.clone(),
-                is_this,
-                draining: status.draining,
-                age_seconds,
-                errors: Vec::from_iter(status.errors.iter().cloned()),
-                omitted_routes: status.omitted_routes,
-                text,
-            }
+impl Status {
+    /// Returns this instance's entry in the report of `own`.
+    pub(super) fn report(&self, own: &Self) -> InstanceReport {
+        let (is_this, age_seconds) = (self.id == own.id, self.age.as_secs());
+        let mut text = if is_this {
+            format!("oncegate {}, this instance", self.build)
+        } else {
+            format!("oncegate {}, updated {age_seconds} s ago", self.build)
         };
-        let all = [own].into_iter().chain(&self.statuses);
-        all.map(describe).collect()
+        if self.draining {
+            text += ", draining";
+        }
+
+        InstanceReport {
+            id: self.id.clone(),
+            name: self.name(),
+            build: self.build.clone(),
+            is_this,
+            draining: self.draining,
+            age_seconds,
+            errors: Vec::from_iter(self.errors.iter().cloned()),
+            omitted_routes: self.omitted_routes,
+            text,
+        }
     }
+}
+
+fn other_errors(other: &Status, own: &Status) -> Option<FindingReport> {
+    let kinds = Vec::from_iter(other.errors.difference(&own.errors).cloned()).join(", ");
+
+    let title = format!("the instance {} has errors: {kinds}", other.name());
+    let remedy = "for the details, run `oncegate report` on that instance";
+    (!kinds.is_empty()).then(|| finding("other-instance", Error, &title, remedy))
 }
 
 fn differing_modes(serving: &[&Status]) -> Option<FindingReport> {
@@ -174,17 +192,9 @@ fn differing_modes(serving: &[&Status]) -> Option<FindingReport> {
         .iter()
         .flat_map(|other| differing_routes(first, other).take(MAX_NAMES + 1));
     let routes = BTreeSet::from_iter(routes);
-    let mut details = Vec::from_iter(routes.iter().take(MAX_NAMES).map(|route| {
-        let [enforcing, rest] = [true, false].map(|enforces| {
-            let side = serving
-                .iter()
-                .filter(|one| one.enforces(route) == Some(enforces));
-            name_list(side.map(|one| one.name())).unwrap_or_default()
-        });
-        // A forged name must not end its quotation, and then read like oncegate's own advice.
-        let route = route.replace('`', "'");
-        format!("`{route}` enforces on {enforcing}, but not on {rest}")
-    }));
+    let named = Vec::from_iter(routes.iter().take(MAX_NAMES).copied().cloned());
+
+    let mut details = Vec::from_iter(named.iter().map(|route| sides(route, serving)));
     if routes.is_empty() {
         details.push(format!(
             "{} differs from {differing_names} in a route that a status leaves out",
@@ -194,15 +204,6 @@ fn differing_modes(serving: &[&Status]) -> Option<FindingReport> {
         details.push("more routes differ".to_owned());
     }
 
-    // An instance that has just started or changed must not hide an old difference between others.
-    let mut settled = serving
-        .iter()
-        .filter(|one| one.mode_age() >= LONG_DIFFERENCE);
-    let severity = match settled.next() {
-        Some(first) if settled.any(|other| differ(first, other)) => Severity::Error,
-        Some(_) | None => Severity::Warning,
-    };
-
     let title = "instances differ in what they enforce, so retries can execute again";
     let remedy = format!(
         "{}; instances in front of two different APIs need two values of `store.namespace` \
@@ -210,10 +211,33 @@ fn differing_modes(serving: &[&Status]) -> Option<FindingReport> {
         Instances::REMEDY
     );
     Some(FindingReport {
-        routes: routes.into_iter().take(MAX_NAMES).cloned().collect(),
+        routes: named,
         details,
-        ..finding("instances-differ", severity, title.to_owned(), &remedy)
+        ..finding("instances-differ", severity(serving), title, &remedy)
     })
+}
+
+/// Says where `route` enforces, and where it does not.
+fn sides(route: &str, serving: &[&Status]) -> String {
+    let [enforcing, rest] = [Some(true), Some(false)].map(|enforces| {
+        let side = serving.iter().filter(|one| one.enforces(route) == enforces);
+        name_list(side.map(|one| one.name())).unwrap_or_default()
+    });
+
+    // A forged name must not end its quotation, and then read like oncegate's own advice.
+    let route = route.replace('`', "'");
+    format!("`{route}` enforces on {enforcing}, but not on {rest}")
+}
+
+/// An instance that has just started or changed must not hide an old difference between others.
+fn severity(serving: &[&Status]) -> Severity {
+    let mut settled = serving
+        .iter()
+        .filter(|one| one.mode_age() >= LONG_DIFFERENCE);
+    match settled.next() {
+        Some(first) if settled.any(|other| differ(first, other)) => Error,
+        Some(_) | None => Warning,
+    }
 }
 
 /// Returns whether some route enforces on only one of the two.
@@ -224,7 +248,7 @@ fn differ(one: &Status, other: &Status) -> bool {
         && (is_truncated || differing_routes(one, other).next().is_some())
 }
 
-/// Returns the routes that are known to enforce on only one of the two. A route may come twice.
+/// Returns the routes that are known to enforce on only one of the two.
 fn differing_routes<'a>(one: &'a Status, other: &'a Status) -> impl Iterator<Item = &'a String> {
     // A truncated status knows only its own routes, so the other's need not be tried.
     let unlisted = (other.omitted_routes == 0).then(|| one.routes.keys());
@@ -248,15 +272,15 @@ pub(crate) fn name_list(names: impl IntoIterator<Item = String>) -> Option<Strin
     }
 }
 
-fn finding(kind: &str, severity: Severity, title: String, remedy: &str) -> FindingReport {
+fn finding(kind: &str, severity: Severity, title: &str, remedy: &str) -> FindingReport {
     FindingReport {
         kind: kind.to_owned(),
         severity,
-        party: (severity > Severity::Note).then_some(Party::Oncegate),
+        party: (severity > Note).then_some(Party::Oncegate),
         routes: Vec::new(),
         has_ended: false,
-        fails_check: severity == Severity::Error,
-        title,
+        fails_check: severity == Error,
+        title: title.to_owned(),
         details: Vec::new(),
         remedy: Some(remedy.to_owned()),
     }
@@ -272,7 +296,8 @@ mod tests {
     /// Returns the findings that an instance with the changes `own` has about `others`.
     fn findings(own: Value, others: impl IntoIterator<Item = Value>) -> Vec<FindingReport> {
         let own = Status::decode(&stored(own)).unwrap();
-        Instances::decode(Ok(others.into_iter().map(stored).collect())).findings(&own)
+        let others = Instances::decode(Ok(others.into_iter().map(stored).collect()));
+        others.findings(&own).collect()
     }
 
     fn kinds(findings: &[FindingReport]) -> Vec<&str> {

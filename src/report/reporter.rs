@@ -9,14 +9,13 @@ use tokio::time::Instant;
 use super::{
     Instance,
     checks::Checks,
-    counts::Counts,
     document::Report,
     findings::Finding,
     instances::Instances,
     status::{RouteStatus, Status, word},
 };
 use crate::{
-    proxy::{ConfigSnapshot, Proxy, random::random_bytes},
+    proxy::{Proxy, random::random_bytes},
     runtime::shutdown::Phase,
     store::backend::status::{InstanceId, StatusRead},
     telemetry::timestamp,
@@ -56,13 +55,14 @@ impl Reporter {
         config.digests(&self.proxy.hash_key).clone()
     }
 
-    pub(crate) fn report(&self, checks: Checks, others: &Instances) -> Report {
+    pub(crate) fn report(&self, checks: Checks, stored: StatusRead) -> Report {
+        let others = self.others(stored);
         let (proxy, config) = (&*self.proxy, self.proxy.config.load());
         let instance = Instance::new(proxy, &config, checks, &others.statuses);
 
         let own_findings = instance.findings();
         let routes = instance.route_reports(&own_findings);
-        let status = self.status(&config, &own_findings);
+        let status = self.status(&instance, &own_findings);
 
         let mut findings = Vec::from_iter(own_findings.iter().map(|one| one.report(instance.now)));
         findings.extend(others.findings(&status));
@@ -73,7 +73,10 @@ impl Reporter {
             now: timestamp::rfc3339(instance.now),
             findings,
             summary: instance.summary(&own_findings, &routes),
-            instances: others.list(&status),
+            instances: others
+                .with(&status)
+                .map(|one| one.report(&status))
+                .collect(),
             store_id: proxy.store.id(),
             unknown_records: instance.checks.unknown.totals.count,
             routes,
@@ -84,14 +87,15 @@ impl Reporter {
     pub(crate) fn encoded_status(&self, checks: Checks) -> Vec<u8> {
         let config = self.proxy.config.load_full();
         let instance = Instance::new(&self.proxy, &config, checks, &[]);
-        self.status(&config, &instance.findings()).encode()
+        self.status(&instance, &instance.findings()).encode()
     }
 
-    fn status(&self, config: &ConfigSnapshot, findings: &[Finding<'_>]) -> Status {
+    fn status(&self, instance: &Instance<'_>, findings: &[Finding<'_>]) -> Status {
+        let config = instance.config;
         let digests = config.digests(&self.proxy.hash_key);
         let routes = config.routes.all().map(|route| {
             let mode = config.compared_mode(route);
-            let counts = Counts::read(config, route);
+            let counts = instance.counts[route.index].clone();
             (route.name.to_string(), RouteStatus { mode, counts })
         });
         let errors = findings.iter().filter(|finding| finding.fails_check());

@@ -45,11 +45,10 @@ impl Instance<'_> {
         let traffic = &self.traffic[route.index];
         let key_like_headers = self.config.observations(route).counts().key_like_headers.0;
 
-        let (mode, own) = (route.policy.mode, Counts::read(self.config, route));
-        let total = |mode| self.total(route, mode);
+        let (mode, own) = (route.policy.mode, &self.counts[route.index]);
         let all_instances = RouteTotals {
-            requests: total(Mode::Enforce).as_ref().map(Counts::requests),
-            shadow: total(Mode::Shadow).as_ref().map(Counts::shadow),
+            requests: self.total(route, Mode::Enforce).map(Counts::requests),
+            shadow: self.total(route, Mode::Shadow).map(Counts::shadow),
         };
         let mut card = all_instances.card(&route.policy);
 
