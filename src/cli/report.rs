@@ -61,7 +61,8 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
 }
 
 fn render(report: &Report) -> String {
-    let mut text = summary_text(report);
+    let findings = FindingTexts::new(report);
+    let mut text = summary_text(report, &findings);
 
     if report.instances.len() > 1 {
         text += &format!("\n{} instances:\n", report.instances.len());
@@ -76,10 +77,10 @@ fn render(report: &Report) -> String {
         text += &format!(" (store ID {})", printable(id));
     }
 
-    let mut details = findings_text(report, Place::Instance);
+    let mut details = findings.at(Place::Instance).to_owned();
     for route in report.routes.iter().filter(|route| route.listed) {
         details += &route_text(route);
-        details += &findings_text(report, Place::Route(&route.name));
+        details += findings.at(Place::Route(&route.name));
     }
 
     if details.is_empty() {
@@ -105,9 +106,9 @@ fn unmatched_text(counts: &BTreeMap<String, u64>) -> String {
     text
 }
 
-fn summary_text(report: &Report) -> String {
+fn summary_text(report: &Report, findings: &FindingTexts<'_>) -> String {
     let answers = &report.summary.answers;
-    let urgent = findings_text(report, Place::Top);
+    let urgent = findings.at(Place::Top);
 
     let mut rest = repeats_text(&answers.repeats);
     rest += &rows_text("Other answers", &answers.others);
@@ -116,7 +117,7 @@ fn summary_text(report: &Report) -> String {
         let route = printable(&prediction.route);
         rest += &format!("Enforcing {route} {}\n", prediction.text);
     }
-    rest += &findings_text(report, Place::BelowAnswers);
+    rest += findings.at(Place::BelowAnswers);
 
     let has_both = !urgent.is_empty() && !rest.is_empty();
     let separator = if has_both { "\n" } else { "" };
@@ -127,7 +128,7 @@ fn summary_text(report: &Report) -> String {
 }
 
 /// Where a finding is printed.
-#[derive(Clone, Copy, PartialEq)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Place<'a> {
     Top,
     BelowAnswers,
@@ -135,16 +136,26 @@ enum Place<'a> {
     Route(&'a str),
 }
 
-fn findings_text(report: &Report, place: Place<'_>) -> String {
-    let findings = report.findings.iter().filter(|finding| {
-        match (finding.severity, finding.party, finding.routes.first()) {
-            (Severity::Error | Severity::Warning, ..) => place == Place::Top,
-            (Severity::Note, Some(_), _) => place == Place::BelowAnswers,
-            (Severity::Note, None, None) => place == Place::Instance,
-            (Severity::Note, None, Some(route)) => place == Place::Route(route),
+struct FindingTexts<'a>(BTreeMap<Place<'a>, String>);
+
+impl<'a> FindingTexts<'a> {
+    fn new(report: &'a Report) -> Self {
+        let mut texts: BTreeMap<_, String> = BTreeMap::new();
+        for finding in &report.findings {
+            let place = match (finding.severity, finding.party, finding.routes.first()) {
+                (Severity::Error | Severity::Warning, ..) => Place::Top,
+                (Severity::Note, Some(_), _) => Place::BelowAnswers,
+                (Severity::Note, None, None) => Place::Instance,
+                (Severity::Note, None, Some(route)) => Place::Route(route),
+            };
+            *texts.entry(place).or_default() += &finding_text(report, finding);
         }
-    });
-    findings.map(|one| finding_text(report, one)).collect()
+        Self(texts)
+    }
+
+    fn at(&self, place: Place<'a>) -> &str {
+        self.0.get(&place).map_or("", String::as_str)
+    }
 }
 
 fn finding_text(report: &Report, finding: &FindingReport) -> String {

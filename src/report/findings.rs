@@ -1,6 +1,11 @@
 //! Derives the one list of findings, which decides both the colors and `oncegate report --check`.
 
-use std::{cmp::Reverse, collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeSet, HashMap},
+    sync::Arc,
+    time::Duration,
+};
 
 use oncegate_core::{
     idempotency::{
@@ -50,6 +55,25 @@ pub(super) struct Finding<'a> {
     pub(super) kind: Kind<'a>,
     pub(super) severity: Severity,
     pub(super) routes: BTreeSet<&'a str>,
+}
+
+/// The findings that name each route. Searching all findings for each route would be quadratic.
+pub(super) struct ByRoute<'a>(HashMap<&'a str, Vec<&'a Finding<'a>>>);
+
+impl<'a> ByRoute<'a> {
+    pub(super) fn new(findings: &'a [Finding<'a>]) -> Self {
+        let mut by_route: HashMap<_, Vec<_>> = HashMap::new();
+        for finding in findings {
+            for route in &finding.routes {
+                by_route.entry(*route).or_default().push(finding);
+            }
+        }
+        Self(by_route)
+    }
+
+    pub(super) fn of(&self, route: &str) -> impl Iterator<Item = &'a Finding<'a>> {
+        self.0.get(route).into_iter().flatten().copied()
+    }
 }
 
 /// What a finding is about. `docs/reference/report.md` describes each kind. A `u64` is a count.
@@ -318,16 +342,15 @@ impl Finding<'_> {
         }
     }
 
-    /// Returns whether this finding already tells of the requests that got `answer` on `route`.
+    /// Returns whether this finding of `route` already tells of its requests that got `answer`.
     pub(super) fn covers(&self, route: &Traffic<'_>, answer: &Answer) -> bool {
-        let has_answer = match &self.kind {
+        match &self.kind {
             Kind::Fault(fault, _) => route.is_relevant(answer) && answer.fault() == Some(*fault),
             Kind::ApiRefusing(_) => route.is_relevant(answer) && answer.is_general_refusal(),
             Kind::UnprotectedMethod(_) => answer.cause == Some(cause::UNPROTECTED_METHOD),
             Kind::UndecidedRequests(_) => answer.cause == Some(cause::UNDECIDED),
             _ => false,
-        };
-        has_answer && self.routes.contains(route.route)
+        }
     }
 
     fn evidence(&self) -> Option<&Evidence<'_>> {

@@ -10,7 +10,7 @@ use super::{
     Instance,
     checks::Checks,
     document::Report,
-    findings::Finding,
+    findings::{ByRoute, Finding},
     instances::Instances,
     status::{RouteStatus, Status, word},
 };
@@ -61,7 +61,8 @@ impl Reporter {
         let instance = Instance::new(proxy, &config, checks, &others.statuses);
 
         let own_findings = instance.findings();
-        let routes = instance.route_reports(&own_findings);
+        let by_route = ByRoute::new(&own_findings);
+        let routes = instance.route_reports(&by_route);
         let status = self.status(&instance, &own_findings);
 
         let mut findings = Vec::from_iter(own_findings.iter().map(|one| one.report(instance.now)));
@@ -72,7 +73,7 @@ impl Reporter {
             since: timestamp::rfc3339(proxy.metrics.started_at),
             now: timestamp::rfc3339(instance.now),
             findings,
-            summary: instance.summary(&own_findings, &routes),
+            summary: instance.summary(&by_route, &routes),
             instances: others
                 .with(&status)
                 .map(|one| one.report(&status))

@@ -21,7 +21,7 @@ use super::{
         AnswerGroup, Card, Count, LostResponse, Recovery, Requests, RouteReport, RouteTotals,
         ShadowCounts,
     },
-    findings::{Finding, MIN_INCONCLUSIVE},
+    findings::{ByRoute, MIN_INCONCLUSIVE},
     traffic::Traffic,
 };
 use crate::{
@@ -35,13 +35,13 @@ use crate::{
 };
 
 impl Instance<'_> {
-    pub(super) fn route_reports(&self, findings: &[Finding<'_>]) -> Vec<RouteReport> {
+    pub(super) fn route_reports(&self, findings: &ByRoute<'_>) -> Vec<RouteReport> {
         let table = &self.config.routes;
         let routes = table.routes.iter().chain([&table.defaults]);
         routes.map(|one| self.route_report(one, findings)).collect()
     }
 
-    fn route_report(&self, route: &Arc<Route>, findings: &[Finding<'_>]) -> RouteReport {
+    fn route_report(&self, route: &Arc<Route>, findings: &ByRoute<'_>) -> RouteReport {
         let traffic = &self.traffic[route.index];
         let key_like_headers = self.config.observations(route).counts().key_like_headers.0;
 
@@ -69,12 +69,11 @@ impl Instance<'_> {
         }
 
         let is_active = traffic.mode != Mode::Off && (route.template().is_some() || !is_idle);
-        let is_own =
-            |one: &Finding<'_>| one.party().is_none() && one.routes.contains(traffic.route);
+        let has_own_finding = findings.of(traffic.route).any(|one| one.party().is_none());
         RouteReport {
             name: route.name.to_string(),
             mode: traffic.mode,
-            listed: is_active || findings.iter().any(is_own),
+            listed: is_active || has_own_finding,
             card,
             recent: traffic.groups(),
             requests: (mode == Mode::Enforce).then(|| own.requests()),

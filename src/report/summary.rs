@@ -11,7 +11,7 @@ use super::{
         AnswerClass, AnswerRow, Answers, Party, PartyState, Prediction, Repeats, RouteReport,
         Series, Summary,
     },
-    findings::Finding,
+    findings::ByRoute,
     traffic::{Traffic, sum},
     wording::{Group, duration_text},
 };
@@ -30,7 +30,7 @@ use crate::{
 };
 
 impl Instance<'_> {
-    pub(super) fn summary(&self, findings: &[Finding<'_>], routes: &[RouteReport]) -> Summary {
+    pub(super) fn summary(&self, findings: &ByRoute<'_>, routes: &[RouteReport]) -> Summary {
         // Each fact is a measurement. None says that all is well, which nobody can know.
         let requests = total(&self.traffic, |_| true).count();
         let parties = [
@@ -115,7 +115,7 @@ fn total(routes: &[Traffic<'_>], is_included: impl Fn(&Answer) -> bool) -> Tally
 
 fn summarize(
     routes: &[Traffic<'_>],
-    findings: &[Finding<'_>],
+    findings: &ByRoute<'_>,
     running: usize,
     started_at: WallMillis,
     now: WallMillis,
@@ -127,7 +127,10 @@ fn summarize(
         for &(answer, tally) in &route.answers {
             if !is_protected(&answer, route.mode) {
                 has_unprotected = true;
-                if !findings.iter().any(|one| one.covers(route, &answer)) {
+                if !findings
+                    .of(route.route)
+                    .any(|one| one.covers(route, &answer))
+                {
                     unprotected.add(route, answer, tally);
                 }
             } else if answer.is_early_repeat() {
@@ -327,7 +330,7 @@ mod tests {
     };
 
     fn summary(route: Traffic<'_>) -> Answers {
-        summarize(&[route], &[], 0, ago(3600), NOW)
+        summarize(&[route], &ByRoute::new(&[]), 0, ago(3600), NOW)
     }
 
     fn lines(rows: &[AnswerRow]) -> Vec<String> {
@@ -343,7 +346,7 @@ mod tests {
             (870, "14 min 30 s since it started"),
             (871, "last 15 minutes"),
         ] {
-            let summary = summarize(&[], &[], 0, ago(uptime), NOW);
+            let summary = summarize(&[], &ByRoute::new(&[]), 0, ago(uptime), NOW);
 
             assert_eq!(summary.period, format!("This instance, in the {period}"));
         }

@@ -69,17 +69,18 @@ function showInstance({ version, since, configuration: { store } }, instances) {
 }
 
 function showRoutes({ routes, findings }, configured) {
-  const rulesOf = (route) => configured.filter(({ name }) => name === route.name);
+  const rules = new Map(configured.map((rule) => [rule.name, rule]));
+  const notes = Map.groupBy(findings.filter(isRouteNote), (note) => note.routes[0]);
 
   // A reload between the two requests can leave a route in only one of the lists.
   const cards = routes
-    .filter((route) => route.listed)
-    .flatMap((route) => rulesOf(route).map((rule) => routeCard(route, rule, findings)));
+    .filter((route) => route.listed && rules.has(route.name))
+    .map((route) => routeCard(route, rules.get(route.name), notes.get(route.name) ?? []));
   show("routes", cards);
   byId("routes-title").hidden = !cards.length;
 }
 
-function routeCard({ name, mode, card, lost_response }, { methods, host, path }, findings) {
+function routeCard({ name, mode, card, lost_response }, { methods, host, path }, notes) {
   // A `[defaults]` that is off has no rule to show, and its methods may all belong to a catch-all route.
   const rule = path || mode !== "off" ? `${methods.join(", ")} ${host ?? ""}${path ?? ""}` : "";
   const duplicates = card.duplicates.map((row) => ({ ...row, label: `reached the API again: ${row.label}` }));
@@ -92,7 +93,7 @@ function routeCard({ name, mode, card, lost_response }, { methods, host, path },
     element("code", { class: "muted" }, rule),
     ...countsChart([...card.predictions, ...duplicates, ...card.counts]),
     ...facts.map((fact) => element("p", {}, ...sentence(fact))),
-    ...findings.filter((finding) => isRouteNote(finding) && finding.routes[0] === name).map((note) => notice(note)),
+    ...notes.map((note) => notice(note)),
   );
 }
 
