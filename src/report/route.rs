@@ -202,15 +202,26 @@ impl Traffic<'_> {
 }
 
 impl RouteTotals {
+    /// The card shows this instance's mode, so the rows of another mode say where they come from.
     fn card(&self, policy: &Policy) -> Card {
         let shadow = self.shadow.as_ref();
         let mut card = shadow.map_or_default(|shadow| shadow.card(policy));
-
-        for row in self.requests.iter().flat_map(Requests::rows) {
-            match card.counts.iter_mut().find(|one| one.label == row.label) {
-                Some(same) => same.count += row.count,
-                None => card.counts.push(row),
+        if policy.mode != Mode::Shadow {
+            let lists = [
+                &mut card.counts,
+                &mut card.predictions,
+                &mut card.duplicates,
+            ];
+            for row in lists.into_iter().flatten() {
+                row.label += " on instances in shadow mode";
             }
+        }
+
+        for mut row in self.requests.iter().flat_map(Requests::rows) {
+            if policy.mode != Mode::Enforce {
+                row.label += " on enforcing instances";
+            }
+            card.counts.push(row);
         }
         card
     }

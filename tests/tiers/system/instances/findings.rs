@@ -140,6 +140,34 @@ fn executions_and_replays_of_all_instances_are_added_up() {
 }
 
 #[test]
+fn rows_of_another_mode_say_where_they_come_from() {
+    let (store, upstream) = (SharedStore::redis(), Upstream::payments());
+    let [enforcing, shadowing] = start(&store, &upstream, ["enforce", "shadow"]);
+
+    enforcing.send(&Req::pay("k1")).assert_executed(201);
+    shadowing.send(&Req::pay("k2")).assert_unmarked(201);
+
+    for (proxy, executed, predicted) in [
+        (
+            &enforcing,
+            "pay (enforce): 1 executed\n",
+            "would have been executed on instances in shadow mode (first",
+        ),
+        (
+            &shadowing,
+            "pay (shadow): 1 executed on enforcing instances\n",
+            "would have been executed (first",
+        ),
+    ] {
+        proxy.wait_until("the card has the rows of both", || {
+            let text = proxy.report(&[]).stdout;
+            text.contains(executed) && text.contains(predicted)
+        });
+    }
+    assert_eq!(upstream.executions_total(), 2);
+}
+
+#[test]
 fn missing_route_has_the_mode_of_that_instances_defaults() {
     let (store, upstream) = (SharedStore::redis(), Upstream::payments());
     let defaults = |mode: &str| store.proxy(&upstream).defaults(&format!("mode = '{mode}'"));
