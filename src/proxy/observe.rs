@@ -4,6 +4,7 @@
 //! the store's write. An observation therefore cannot change an outcome.
 
 mod duplicates;
+mod durations;
 pub(super) mod missed_when;
 pub(crate) mod peers;
 pub(crate) mod route;

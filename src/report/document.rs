@@ -109,6 +109,10 @@ pub(crate) struct RouteReport {
     pub(crate) shadow: Option<ShadowCounts>,
     #[serde(default)]
     pub(crate) all_instances: RouteTotals,
+    /// The median time of this instance's `forward-auth` lookups in the last 15 minutes, to within
+    /// 7%. It is absent if there were none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) median_lookup_seconds: Option<f64>,
     /// Headers with `idempoten` in their name, of the latest requests without a key.
     pub(crate) key_like_headers: Vec<String>,
     /// What happens to a retry after no answer from the API.

@@ -262,7 +262,7 @@ impl Instance<'_> {
             kinds.extend(Risk::of(&route.policy).into_iter().map(Kind::Risk));
         }
         // Without any here, those of another instance are the finding `other-instance`.
-        if counts.shadow.accepted_repeats > 0
+        if self.counts[route.index].get("accepted_repeats") > 0
             && let Some(total) = self.total(route, Mode::Shadow)
         {
             kinds.push(Kind::ShadowDuplicates {

@@ -1,6 +1,6 @@
 //! Words the counts of one route, and what a retry on it gets after no answer from the API.
 
-use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
+use std::{cmp::Reverse, collections::BTreeMap, sync::Arc, time::Duration};
 
 use http::StatusCode;
 use oncegate_core::{
@@ -27,7 +27,10 @@ use super::{
 use crate::{
     answer::{Answer, ProblemType},
     proxy::{
-        observe::{shadow::Duplicate, tally::Tally},
+        observe::{
+            shadow::Duplicate,
+            tally::{RECENT_MINUTES, Tally},
+        },
         protect::probe::verification::{Absence, History},
     },
     runtime::boot_time::BootTime,
@@ -43,7 +46,12 @@ impl Instance<'_> {
 
     fn route_report(&self, route: &Arc<Route>, findings: &ByRoute<'_>) -> RouteReport {
         let traffic = &self.traffic[route.index];
-        let key_like_headers = self.config.observations(route).counts().key_like_headers.0;
+        let observations = self.config.observations(route);
+        let key_like_headers = observations.counts().key_like_headers.0;
+
+        // A reload may have removed the lookup.
+        let lookup = route.policy.scope.forward_auth.as_ref();
+        let median_lookup = lookup.and_then(|_| observations.lookups.median(self.now));
 
         let (mode, own) = (route.policy.mode, &self.counts[route.index]);
         let all_instances = RouteTotals {
@@ -57,6 +65,13 @@ impl Instance<'_> {
         let facts = &mut card.facts;
         if is_idle && traffic.unused_since.is_some() && traffic.answers.is_empty() {
             facts.push("this route has had no request".to_owned());
+        }
+        if let Some(median) = median_lookup {
+            facts.push(format!(
+                "{} takes about {} (this instance's median in the last {RECENT_MINUTES} minutes)",
+                traffic.lookup_text(None),
+                millis_text(median)
+            ));
         }
         for header in &key_like_headers {
             facts.push(format!("requests without a key had the header `{header}`"));
@@ -79,6 +94,7 @@ impl Instance<'_> {
             requests: (mode == Mode::Enforce).then(|| own.requests()),
             shadow: (mode == Mode::Shadow).then(|| own.shadow()),
             all_instances,
+            median_lookup_seconds: median_lookup.as_ref().map(Duration::as_secs_f64),
             key_like_headers,
             lost_response,
         }
@@ -381,6 +397,12 @@ impl ProblemType {
             _ => return None,
         })
     }
+}
+
+fn millis_text(duration: Duration) -> String {
+    let millis = duration.as_secs_f64() * 1000.0;
+    let decimals = usize::from(millis < 10.0);
+    format!("{millis:.decimals$} ms")
 }
 
 /// Returns `None` for a count of zero.

@@ -523,7 +523,7 @@ impl FailedCheck {
 
 impl Traffic<'_> {
     /// Names the lookup that `cause` is about, such as `GET /me`. Its query may contain a secret.
-    fn lookup_text(&self, cause: Option<Cause>) -> String {
+    pub(super) fn lookup_text(&self, cause: Option<Cause>) -> String {
         let forward_auth = self.policy.scope.forward_auth.as_ref();
         let request = match cause.and_then(|cause| cause.lookup) {
             Some(LookupKind::ForwardAuth) | None => forward_auth.map(|lookup| &lookup.request),

@@ -17,7 +17,7 @@ use oncegate_core::{
 };
 use parking_lot::Mutex;
 
-use super::{shadow::ShadowStats, tally::Counters};
+use super::{durations::RecentDurations, shadow::ShadowStats, tally::Counters};
 use crate::{
     answer::{Answer, IdempotencyStatus, ProblemType},
     fault::Cause,
@@ -44,6 +44,8 @@ pub(crate) struct RouteObservations {
     pub(crate) undelivered: Counters<Answer>,
     /// The requests with a key that failed only `when`, by the index of the first false condition.
     pub(crate) missed_when: Counters<usize>,
+    /// The `forward-auth` lookups that were answered or timed out.
+    pub(crate) lookups: RecentDurations,
     duplicate_warnings: LogLimiter<60>,
 }
 

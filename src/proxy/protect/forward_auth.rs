@@ -24,7 +24,7 @@ use crate::{
     fault::{Cause, Fault, LookupKind},
     proxy::{error::LoggedOut, reply::content_coding, request::RequestContext},
     runtime::{blocking, boot_time::BootTime},
-    telemetry::LogLimiter,
+    telemetry::{LogLimiter, timestamp},
     upstream::{CheckAnswer, Destination},
 };
 
@@ -110,6 +110,16 @@ pub(super) async fn look_up(
         needs_body,
     )
     .await;
+
+    // A refused connection says nothing about how long the upstream takes.
+    if matches!(result, Ok(_) | Err(AuthError::TimedOut)) {
+        let (config, elapsed) = (&context.config, sent_at.elapsed());
+        config.route_metrics(route).lookup.observe(elapsed);
+        config
+            .observations(route)
+            .lookups
+            .add(elapsed, timestamp::now());
+    }
 
     if let Destination::Trial { check_status, .. } = destination
         && confirms_outage(&result, *check_status)

@@ -72,6 +72,7 @@ pub(super) struct RouteFamilies {
     events: PerLabel<RouteEvent, Family<Labels, Counter>>,
     durations: Family<Labels, Histogram>,
     overheads: Family<Labels, Histogram>,
+    lookups: Family<Labels, Histogram>,
     upstream: Family<Labels, Histogram>,
     executing: Family<Labels, Gauge>,
     waiting: Family<Labels, Gauge>,
@@ -108,9 +109,15 @@ impl RouteFamilies {
             overheads: register_histogram(
                 registry,
                 "oncegate_overhead_seconds",
-                "Latency added by oncegate and its store, excluding upload, upstream and duplicate \
-                 wait time",
+                "Latency added by oncegate and its store, excluding the forward-auth lookup and \
+                 upload, upstream and duplicate wait time",
                 overhead_histogram,
+            ),
+            lookups: register_histogram(
+                registry,
+                "oncegate_lookup_seconds",
+                "Latency of forward-auth lookups that were answered or timed out",
+                request_histogram,
             ),
             upstream: register_histogram(
                 registry,
@@ -190,6 +197,7 @@ pub struct RouteMetrics {
     abandoned: OutcomeSeries,
     problems: PerLabel<ProblemType, Counter>,
     events: PerLabel<RouteEvent, Counter>,
+    pub(crate) lookup: LazyHistogram,
     pub(crate) upstream: PerLabel<CodeClass, LazyHistogram>,
     pub(crate) executing: Gauge,
     pub(crate) waiting: Gauge,
@@ -216,6 +224,7 @@ impl RouteMetrics {
             abandoned: outcome_series(Answer::ABANDONED),
             problems: PerLabel::new(|name| series(&families.problems, &[route, ("problem", name)])),
             events: PerLabel::from_variants(|event| series(families.events.get(event), &[route])),
+            lookup: LazyHistogram::new(&families.lookups, &[route]),
             upstream: PerLabel::new(|class| {
                 LazyHistogram::new(&families.upstream, &[route, ("code_class", class)])
             }),

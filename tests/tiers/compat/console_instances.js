@@ -55,6 +55,17 @@ run({
     assert.deepEqual(await urgentFindings(page), []);
   },
 
+  async mixedModes(browser) {
+    const page = await openOverview(browser, 2);
+
+    const card = await page.locator("#routes [data-key=pay]").innerText();
+    assert.match(card, /Would have been executed on instances in shadow mode/);
+    assert.match(card, /^Executed\s+1$/m);
+    assert.match(card, /GET \/me takes about [\d.]+ ms/);
+    await screenshot(page, "mixed-modes");
+    await expectToFitPhone(page);
+  },
+
   async forgedStatuses(browser) {
     const page = await openOverview(browser, 31);
 

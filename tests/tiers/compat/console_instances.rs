@@ -63,6 +63,27 @@ fn overview_covers_the_other_instance_until_it_stops() {
 }
 
 #[test]
+fn card_has_the_median_lookup_and_labels_the_rows_of_another_mode() {
+    let (upstream, redis) = (Upstream::payments(), RedisServer::start());
+    let [enforcing, shadowing] = ["enforce", "shadow"].map(|mode| {
+        Proxy::builder(&upstream)
+            .store(&redis.url())
+            .defaults("scope = ['forward-auth']")
+            .defaults("forward_auth = { request = 'GET /me', identity = 'json:/id' }")
+            .route(&format!("name = 'pay'\npath = '/pay'\nmode = '{mode}'"))
+            .start()
+    });
+
+    enforcing.send(&Req::pay("k1")).assert_executed(201);
+    shadowing.send(&Req::pay("k2")).assert_unmarked(201);
+    enforcing.wait_until("the other instance's status has its request", || {
+        report::route(&enforcing, "pay")["all_instances"]["shadow"]["would_execute"] == 1
+    });
+
+    browse("mixedModes", &enforcing, "");
+}
+
+#[test]
 fn forged_statuses_stay_text_and_gaps_are_named() {
     let (upstream, redis) = (Upstream::payments(), RedisServer::start());
     let proxy = Proxy::builder(&upstream).store(&redis.url()).start();

@@ -4,6 +4,7 @@ use crate::support::{
     client::{Req, in_background, parallel},
     metrics::Scrape,
     proxy::Proxy,
+    report,
     sync::Latch,
     upstream::{Script, Upstream, refused_port},
 };
@@ -84,6 +85,69 @@ fn overhead_excludes_upstream_time() {
         scrape.get("oncegate_upstream_duration_seconds_sum{route=\"pay\",code_class=\"2xx\"}");
     assert!(upstream >= 1.0, "{upstream}");
     assert!(overhead < 1.0, "{overhead}");
+}
+
+#[test]
+fn only_lookups_that_reach_the_api_are_timed() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        if exchange.request.target.starts_with("/me") {
+            std::thread::sleep(std::time::Duration::from_millis(200));
+            return exchange.respond(200, &[], br#"{"id":1}"#);
+        }
+        exchange.pay();
+    }));
+    let config = |scope: &str| {
+        Proxy::builder(&upstream)
+            .route("name = 'plain'\npath = '/plain'")
+            .route(&format!("{PAY}\n{scope}"))
+    };
+    let proxy = config(
+        "scope = ['forward-auth']\n\
+         forward_auth = { request = 'GET /me?secret', identity = 'json:/id', cache_ttl = '5m' }",
+    )
+    .start();
+    let median = |route| {
+        report::route(&proxy, route)
+            .get("median_lookup_seconds")
+            .cloned()
+    };
+
+    proxy
+        .send(&Req::post("/plain").auth("a").key("k0"))
+        .assert_executed(201);
+    assert!(
+        !proxy
+            .admin_get("/metrics")
+            .text()
+            .contains("oncegate_lookup_seconds_")
+    );
+    assert!(!report::fetch(&proxy).to_string().contains("median"));
+
+    // The retry finds its caller in the cache.
+    proxy.send(&Req::pay("k1")).assert_executed(201);
+    proxy.send(&Req::pay("k1")).assert_replayed(201);
+
+    let scrape = Scrape::fetch(&proxy);
+    let counts = scrape.sum_by("oncegate_lookup_seconds_count", "route");
+    assert_eq!(counts, [("pay".to_owned(), 1.0)].into());
+    let seconds = scrape.sum("oncegate_lookup_seconds_sum");
+    assert!(seconds >= 0.2, "{seconds}");
+
+    let reported = median("pay").unwrap().as_f64().unwrap();
+    assert!(
+        (reported / seconds - 1.0).abs() < 0.07,
+        "{reported} {seconds}"
+    );
+    assert_eq!(median("plain"), None);
+
+    let text = report::report(&proxy, &[]);
+    let line = format!("\n  `GET /me` takes about {:.0} ms (", reported * 1000.0);
+    assert!(text.contains(&line), "{text}");
+    assert_eq!(text.matches("median").count(), 1, "{text}");
+
+    let without_lookup = config("").toml();
+    let output = proxy.reload_command(&without_lookup, &["--accept-config-change"]);
+    assert_eq!((output.code, median("pay")), (0, None), "{output:?}");
 }
 
 #[test]

@@ -242,7 +242,14 @@ fn alert_rules_are_valid_and_each_is_tested() {
 fn dashboard_and_alert_queries_match_real_series() {
     let upstream = Upstream::payments();
     let shadow = "name = \"observed\"\npath = \"/observed\"\nmode = \"shadow\"";
-    let proxy = Proxy::builder(&upstream).route(PAY).route(shadow).start();
+    let lookup = "name = 'lookup'\npath = '/lookup'\nscope = ['forward-auth']\n\
+                  forward_auth = { request = 'GET /me', identity = 'json:/id' }";
+    let proxy = Proxy::builder(&upstream)
+        .route(PAY)
+        .route(shadow)
+        .route(lookup)
+        .start();
+    proxy.send(&Req::post("/lookup").auth("alice").key("lookup"));
     proxy.send(&Req::post("/observed").auth("alice").key("observed"));
     proxy.wait_until("the request is counted", || {
         proxy.admin_get("/metrics").text().contains("would_execute")
