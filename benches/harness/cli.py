@@ -21,6 +21,11 @@ def add_number(parser, option, default, meaning):
     parser.add_argument(option, type=positive_integer, default=default, metavar="N", help=meaning + suffix)
 
 
+def add_numbers(parser: argparse.ArgumentParser, option: str, default: list[int], meaning: str) -> None:
+    meaning += f" (default: {' '.join(map(str, default))})"
+    parser.add_argument(option, nargs="+", type=positive_integer, default=default, metavar="N", help=meaning)
+
+
 def add_rounds(parser, rounds, seconds):
     add_number(parser, "--rounds", rounds, "the number of runs of each case")
     add_number(parser, "--seconds", seconds, "the duration of each run")

@@ -5,6 +5,7 @@ them. A value of None leaves its key out.
 """
 
 import json
+import time
 import tomllib
 
 from .client import Request
@@ -40,6 +41,12 @@ class Oncegate:
     def command(self, *arguments):
         """Returns the output of a subcommand that acts on this instance."""
         return run(self.binary, *arguments, "--config", self.file)
+
+    def time_command(self, *arguments: str) -> float:
+        """Runs a subcommand, and returns its duration in seconds."""
+        started = time.monotonic()
+        self.command(*arguments)
+        return time.monotonic() - started
 
     def reload(self, changes):
         self.settings |= changes

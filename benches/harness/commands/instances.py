@@ -7,12 +7,11 @@ does not say what a status leaves out, or if the median with the fewest routes i
 import argparse
 import json
 import statistics
-import time
 from dataclasses import dataclass
 from pathlib import Path
 
 from harness import BenchmarkError
-from harness.cli import add_number, log, positive_integer
+from harness.cli import add_number, add_numbers, log
 from harness.oncegate import Oncegate
 from harness.report import spread, table
 from harness.stores import Postgres, Redis
@@ -66,14 +65,7 @@ class Result:
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_number(parser, "--statuses", 200, "the number of statuses")
-    parser.add_argument(
-        "--routes",
-        nargs="+",
-        type=positive_integer,
-        default=[200, 10_000],
-        metavar="N",
-        help="the numbers of routes (default: 200 10000)",
-    )
+    add_numbers(parser, "--routes", [200, 10_000], "the numbers of routes")
 
 
 def main(options: argparse.Namespace) -> None:
@@ -96,19 +88,20 @@ def main(options: argparse.Namespace) -> None:
 
 def measure(binary: Path, kind: type[Redis | Postgres], route_count: int, statuses: int) -> Result:
     log(f"measuring {route_count:,} routes on {kind.name}")
-    routes = [{"name": f"route-{n}", "path": f"/v1/things-{n}"} for n in range(route_count)]
+    # This risky setting gives each route a note.
+    routes = [{"name": f"route-{n}", "path": f"/v1/things-{n}", "unknown": "retry"} for n in range(route_count)]
 
     with Testbed(binary) as testbed:
         store = kind(testbed)
         instance: Oncegate = testbed.oncegate(store, PLAIN | {"route": routes}).instance
         own_id = json.loads(instance.admin("/report"))["instances"][0]["id"]
-        seconds_alone = [time_report(instance) for _ in range(ROUNDS)]
+        seconds_alone = [instance.time_command("report") for _ in range(ROUNDS)]
 
         seconds = []
         for _ in range(ROUNDS):
             # The copies would expire during a slow run.
             status_bytes = copy_status(store, own_id, statuses - 1)
-            seconds.append(time_report(instance))
+            seconds.append(instance.time_command("report"))
         report = json.loads(instance.admin("/report"))
 
     if len(report["instances"]) != statuses:
@@ -125,9 +118,3 @@ def copy_status(store: Redis | Postgres, instance_id: str, copies: int) -> int:
     if isinstance(store, Redis):
         return int(store.command("EVAL", COPY_IN_REDIS, "0", instance_id, str(copies)))
     return int(store.sql(COPY_IN_POSTGRES.format(id=instance_id, copies=copies)))
-
-
-def time_report(instance: Oncegate) -> float:
-    started = time.monotonic()
-    instance.command("report")
-    return time.monotonic() - started

@@ -5,11 +5,10 @@ Each reload applies a changed `retention`. Fails if the median of either command
 
 import argparse
 import statistics
-import time
 from pathlib import Path
 
 from harness import BenchmarkError
-from harness.cli import log, positive_integer
+from harness.cli import add_numbers, log
 from harness.oncegate import Oncegate, format_settings
 from harness.report import table
 from harness.stores import Embedded
@@ -20,14 +19,7 @@ ROUNDS = 5
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "--routes",
-        nargs="+",
-        type=positive_integer,
-        default=[1_000, 10_000],
-        metavar="N",
-        help="the numbers of routes (default: 1000 10000)",
-    )
+    add_numbers(parser, "--routes", [1_000, 10_000], "the numbers of routes")
 
 
 def main(options: argparse.Namespace) -> None:
@@ -58,7 +50,5 @@ def median_seconds(instance: Oncegate, command: str) -> float:
     for hours in range(25, 25 + ROUNDS):
         instance.file.write_text(format_settings(instance.settings | {"defaults.retention": f"{hours}h"}))
 
-        started = time.monotonic()
-        instance.command(command)
-        times.append(time.monotonic() - started)
+        times.append(instance.time_command(command))
     return statistics.median(times)
