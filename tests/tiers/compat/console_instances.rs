@@ -69,7 +69,7 @@ fn card_has_the_median_lookup_and_labels_the_rows_of_another_mode() {
         Proxy::builder(&upstream)
             .store(&redis.url())
             .defaults("scope = ['forward-auth']")
-            .defaults("forward_auth = { request = 'GET /me', identity = 'json:/id' }")
+            .defaults("forward_auth = { request = 'GET /me', identity = 'json:/paid' }")
             .route(&format!("name = 'pay'\npath = '/pay'\nmode = '{mode}'"))
             .start()
     });

@@ -243,7 +243,7 @@ fn dashboard_and_alert_queries_match_real_series() {
     let upstream = Upstream::payments();
     let shadow = "name = \"observed\"\npath = \"/observed\"\nmode = \"shadow\"";
     let lookup = "name = 'lookup'\npath = '/lookup'\nscope = ['forward-auth']\n\
-                  forward_auth = { request = 'GET /me', identity = 'json:/id' }";
+                  forward_auth = { request = 'GET /me', identity = 'json:/paid' }";
     let proxy = Proxy::builder(&upstream)
         .route(PAY)
         .route(shadow)
