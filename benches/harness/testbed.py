@@ -5,6 +5,7 @@ import os
 import time
 from dataclasses import dataclass
 
+from .certificate import SERVER_NAME, Certificate
 from .client import Request
 from .load import Server
 from .nginx import MAX_CONNECTIONS
@@ -40,14 +41,15 @@ class Proxy(Server):
 class Testbed(Workspace):
     """A workspace with an upstream, and with the keys that the starter file names."""
 
-    def __init__(self, binary):
+    def __init__(self, binary, *, has_https=False):
         super().__init__()
         self.binary = binary
         for name in ("oncegate.key", "oncegate-hash.key"):
             (self.directory / name).write_bytes(base64.b64encode(os.urandom(32)))
-        self.upstream = Upstream(self)
+        self.certificate = Certificate(self) if has_https else None
+        self.upstream = Upstream(self, self.certificate)
 
-    def oncegate(self, store, settings=PLAIN, workers=1, app=None):
+    def oncegate(self, store, settings=PLAIN, workers=1, app=None, *, has_https=False):
         """Starts an instance in front of the upstream, or of `app`, which is another `Server`.
 
         Without a `store`, it keeps its records in memory.
@@ -56,6 +58,9 @@ class Testbed(Workspace):
             "upstream.url": f"http://127.0.0.1:{(app or self.upstream).port}",
             "store.url": store.url if store else "memory:",
         }
+        if has_https:
+            addresses["upstream.url"] = f"https://127.0.0.1:{self.upstream.https_port}"
+            addresses["upstream.tls"] = {"ca": str(self.certificate.file), "server_name": SERVER_NAME}
         instance = Oncegate(self, self.binary, settings | addresses, workers)
 
         # oncegate reuses connections once one has been idle for the second of `upstream.idle_reuse`.

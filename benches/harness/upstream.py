@@ -31,6 +31,7 @@ SITE = """
   log_format newline "";
   server {{
     listen 127.0.0.1:{port} backlog=16384; root {root};
+    {https}
     location = /status {{ stub_status; }}
     location = /health {{ access_log {health_log} newline; return 200; }}
     location = /me {{ return 200 '{user}'; }}
@@ -42,10 +43,18 @@ SITE = """
   }}
 """
 
+# Some builds of nginx default to P-384, which takes several times the CPU of the usual X25519.
+HTTPS = """
+    listen 127.0.0.1:{port} ssl backlog=16384; ssl_protocols TLSv1.3; ssl_ecdh_curve X25519;
+    ssl_certificate {certificate.file}; ssl_certificate_key {certificate.key_file};
+"""
+
 
 class Upstream:
-    def __init__(self, workspace):
+    def __init__(self, workspace, certificate=None):
+        """With a `certificate`, it also serves HTTPS, on `https_port`."""
         self.port = free_port()
+        self.https_port = free_port() if certificate else None
         self.url = f"http://127.0.0.1:{self.port}"
         self.health_log = workspace.new_path("health.log")
         self.status_queries = 0
@@ -61,6 +70,7 @@ class Upstream:
         site = SITE.format(
             port=self.port,
             root=root,
+            https=HTTPS.format(port=self.https_port, certificate=certificate) if certificate else "",
             health_log=self.health_log,
             user=USER,
             padding="x" * (200 - len('{"id":""}')),

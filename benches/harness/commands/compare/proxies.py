@@ -3,6 +3,7 @@
 Like oncegate, they open an upstream connection for each request by default.
 """
 
+from harness.certificate import SERVER_NAME
 from harness.load import Server
 from harness.nginx import MAX_CONNECTIONS, nginx_command
 from harness.processes import free_port
@@ -12,19 +13,25 @@ NGINX_PROXY = """
   server {{
     listen 127.0.0.1:{port} backlog=16384;
     access_log {access_log};
+    {https}
     # nginx closes a connection whose response body it has not read, so it asks with HEAD.
     location = /me {{
       internal; proxy_method HEAD; proxy_pass_request_body off; proxy_set_header Content-Length "";
-      proxy_pass http://api; proxy_http_version 1.1; proxy_set_header Connection "";
+      proxy_pass {scheme}://api; proxy_http_version 1.1; proxy_set_header Connection "";
       proxy_set_header Host $host; proxy_set_header X-Forwarded-For $remote_addr;
     }}
     location / {{
       auth_request {auth_request};
-      proxy_pass http://api; proxy_http_version 1.1; proxy_set_header Connection "";
+      proxy_pass {scheme}://api; proxy_http_version 1.1; proxy_set_header Connection "";
       proxy_set_header Host $host; proxy_set_header X-Forwarded-For $remote_addr;
       proxy_buffer_size 16k; proxy_buffers 64 32k; proxy_max_temp_file_size 0;
     }}
   }}
+"""
+
+# Like oncegate, nginx resumes TLS sessions by default.
+NGINX_HTTPS = """
+    proxy_ssl_protocols TLSv1.3; proxy_ssl_verify on; proxy_ssl_name {name}; proxy_ssl_trusted_certificate {file};
 """
 
 NGINX_KEEPALIVE = "keepalive 512; keepalive_requests 1000000000; keepalive_timeout 3600s;"
@@ -61,11 +68,13 @@ backend api
 """
 
 
-def start_nginx(testbed, *, has_log=False, has_lookup=False, has_reuse=False):
+def start_nginx(testbed, *, has_log=False, has_lookup=False, has_reuse=False, has_https=False):
     port = free_port()
     site = NGINX_PROXY.format(
         port=port,
-        upstream=testbed.upstream.port,
+        scheme="https" if has_https else "http",
+        upstream=testbed.upstream.https_port if has_https else testbed.upstream.port,
+        https=NGINX_HTTPS.format(name=SERVER_NAME, file=testbed.certificate.file) if has_https else "",
         keepalive=NGINX_KEEPALIVE if has_reuse else NGINX_NO_KEEPALIVE,
         access_log=f"{testbed.new_path('access.log')} json" if has_log else "off",
         auth_request="/me" if has_lookup else "off",

@@ -8,15 +8,17 @@ from harness.testbed import WITH_REUSE, Testbed
 from harness.upstream import LARGE_64K, SMALL
 
 from .proxies import start_haproxy, start_nginx
-from .tables import LOOKUP, NO_PROXY, REUSE, builds_table, cost_table, latency_table
+from .tables import HTTPS, LOOKUP, NO_PROXY, REUSE, builds_table, cost_table, latency_table
 
 PAYMENT_TITLE = f"A usual payment, {CONNECTIONS} connections"
+LATENCY_TITLE = "A usual payment, 1 connection"
+DURABLE_REDIS = "Redis, `appendfsync always`"
 # This ends the labels of the binary of --against.
 OTHER = " (other)"
 
 
 def payment(options):
-    with Testbed(options.binary) as testbed, Testbed(options.against) as other_testbed:
+    with Testbed(options.binary, has_https=True) as testbed, Testbed(options.against, has_https=True) as other_testbed:
         others = payment_cases(other_testbed) if options.against else {}
 
         # Each case of the other binary directly follows the one that it is compared with.
@@ -36,13 +38,13 @@ def payment(options):
 
 
 def latency(options):
-    with Testbed(options.binary) as testbed:
+    with Testbed(options.binary, has_https=True) as testbed:
         upstream = testbed.upstream
         direct = {NO_PROXY: Case(Server(upstream.process, upstream.port, upstream))}
         cases = direct | nginx_cases(testbed) | payment_cases(testbed) | persistence_cases(testbed)
         results = alternate(cases, Load(options.seconds, PAYMENT, connections=1), options.rounds)
 
-    return section("A usual payment, 1 connection", latency_table(results))
+    return section(LATENCY_TITLE, latency_table(results))
 
 
 def small(options):
@@ -74,6 +76,7 @@ def nginx_cases(testbed):
         "nginx" + LOOKUP: Case(start_nginx(testbed, has_log=True, has_lookup=True)),
         "nginx" + REUSE: Case(start_nginx(testbed, has_log=True, has_reuse=True)),
         "nginx" + LOOKUP + REUSE: Case(start_nginx(testbed, has_log=True, has_lookup=True, has_reuse=True)),
+        "nginx" + HTTPS: Case(start_nginx(testbed, has_log=True, has_https=True)),
     }
 
 
@@ -84,15 +87,16 @@ def payment_cases(testbed):
         "Redis, `jwt:sub`": testbed.oncegate(Redis(testbed), WITH_JWT),
         "Redis" + REUSE: testbed.oncegate(Redis(testbed), WITHOUT_LOOKUP | WITH_REUSE),
         "Redis" + LOOKUP + REUSE: testbed.oncegate(Redis(testbed), WITH_LOOKUP | WITH_REUSE),
+        "Redis" + HTTPS: testbed.oncegate(Redis(testbed), WITHOUT_LOOKUP, has_https=True),
     }
     return oncegate_cases(Workload.FIRST, stores | variants) | oncegate_cases(Workload.REPLAY, stores)
 
 
 def persistence_cases(testbed):
-    name = "Redis, `appendfsync always`"
     proxies = {
-        name: testbed.oncegate(Redis(testbed, is_durable=True), WITHOUT_LOOKUP),
-        name + LOOKUP: testbed.oncegate(Redis(testbed, is_durable=True), WITH_LOOKUP),
+        DURABLE_REDIS: testbed.oncegate(Redis(testbed, is_durable=True), WITHOUT_LOOKUP),
+        DURABLE_REDIS + LOOKUP: testbed.oncegate(Redis(testbed, is_durable=True), WITH_LOOKUP),
+        DURABLE_REDIS + HTTPS: testbed.oncegate(Redis(testbed, is_durable=True), WITHOUT_LOOKUP, has_https=True),
     }
     return oncegate_cases(Workload.FIRST, proxies)
 

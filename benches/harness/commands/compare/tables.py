@@ -7,6 +7,8 @@ NO_PROXY = "no proxy"
 LOOKUP = ", with a lookup"
 # This ends the labels of the proxies that reuse their upstream connections.
 REUSE = ", with reuse"
+# This ends the labels of the proxies that reach the upstream over TLS.
+HTTPS = ", with HTTPS"
 
 
 def cost_cells(runs):
@@ -57,6 +59,6 @@ def builds_table(results, other_results):
 
 
 def nginx_for(label, results):
-    """Returns the runs of nginx for the same work: with a lookup or with reuse, if the row has them."""
-    variant = "".join(part for part in (LOOKUP, REUSE) if part in label)
+    """Returns the runs of nginx for the same work: with a lookup, reuse or HTTPS, if the row has them."""
+    variant = "".join(part for part in (LOOKUP, REUSE, HTTPS) if part in label)
     return results["nginx" + variant]
