@@ -13,17 +13,18 @@ from harness.testbed import PLAIN, Testbed
 
 from .tables import dated_section, load_cells
 
-CONNECTION_COUNTS = (10, 100, 1000, 10_000)
+# An unprotected request takes two files, and oncegate needs a few more of its own.
+MAX_THOUSANDS = min(10, (MAX_OPEN_FILES - 100) // 2000)
+CONNECTION_COUNTS = (10, 100, 1000, 1000 * MAX_THOUSANDS)
 INSTANCE_COUNTS = (1, 2, 3, 4)
 
-# With 10,000 connections, a request waits for more than the default timeout of one second.
-LONG_TIMEOUT = {"store.timeout": "10s", "defaults.lease": "40s"}
+# With 10,000 connections, a request waits for more than the default timeouts allow.
+LONG_TIMEOUT = {"store.timeout": "10s", "upstream.connect_timeout": "10s", "defaults.lease": "40s"}
 
 
 def connections(options):
-    needed_files = 2 * max(CONNECTION_COUNTS)
-    if needed_files > MAX_OPEN_FILES:
-        raise BenchmarkError(f"the open file limit is {MAX_OPEN_FILES}; raise `ulimit -Hn` to {needed_files} or more")
+    if MAX_THOUSANDS <= 1:
+        raise BenchmarkError(f"the open file limit is {MAX_OPEN_FILES}; raise `ulimit -Hn` to 21000 or more")
 
     results = {case: [] for case in itertools.product(Workload, CONNECTION_COUNTS)}
     with Testbed(options.binary) as testbed:
@@ -39,8 +40,8 @@ def connections(options):
     method = (
         f"one instance with one worker, on Redis. {options.rounds} rounds of {options.seconds} s, plus 1 s per 1,000 "
         "connections. Connections start within two seconds and send requests back to back. To avoid rejections, "
-        f"`server.max_connections` is {MAX_CONNECTIONS:,}, `upstream.max_connections` is 1,024, `store.timeout` is "
-        "10 s and `lease` is 40 s."
+        f"`server.max_connections` is {MAX_CONNECTIONS:,}, `upstream.max_connections` is 1,024, `store.timeout` and "
+        "`upstream.connect_timeout` are 10 s, and `lease` is 40 s."
     )
     rows = [
         {"": workload, "connections": count, **load_cells(runs), "memory MiB": median(runs, "memory") / MIB}
