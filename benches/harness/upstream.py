@@ -43,7 +43,7 @@ SITE = """
   }}
 """
 
-# Some builds of nginx default to P-384, which takes several times the CPU of the usual X25519.
+# A system's OpenSSL may prefer P-384, which takes several times the CPU of the usual X25519.
 HTTPS = """
     listen 127.0.0.1:{port} ssl backlog=16384; ssl_protocols TLSv1.3; ssl_ecdh_curve X25519;
     ssl_certificate {certificate.file}; ssl_certificate_key {certificate.key_file};

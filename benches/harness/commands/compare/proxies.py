@@ -31,7 +31,8 @@ NGINX_PROXY = """
 
 # Like oncegate, nginx resumes TLS sessions by default.
 NGINX_HTTPS = """
-    proxy_ssl_protocols TLSv1.3; proxy_ssl_verify on; proxy_ssl_name {name}; proxy_ssl_trusted_certificate {file};
+    proxy_ssl_protocols TLSv1.3; proxy_ssl_conf_command Groups X25519;
+    proxy_ssl_verify on; proxy_ssl_name {name}; proxy_ssl_trusted_certificate {file};
 """
 
 NGINX_KEEPALIVE = "keepalive 512; keepalive_requests 1000000000; keepalive_timeout 3600s;"
