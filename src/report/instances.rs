@@ -24,7 +24,6 @@ const MAX_NAMES: usize = 5;
 const LONG_DIFFERENCE: Duration = Duration::from_mins(1);
 
 /// The live instances that share a store and a namespace.
-#[derive(Default)]
 pub(crate) struct Instances {
     /// In the order of their names.
     pub(super) statuses: Vec<Status>,
@@ -38,29 +37,22 @@ impl Instances {
                                      `store.hash_key`, and reload or restart it";
 
     pub(crate) fn decode(stored: StatusRead) -> Self {
-        let stored = match stored {
-            Ok(stored) => stored,
-            Err(error) => {
-                let cause = with_sources(&error);
-                return Self {
-                    statuses: Vec::new(),
-                    gap: Some(format!(
-                        "cannot read the statuses of other instances: {cause}"
-                    )),
-                };
-            }
-        };
-
-        let mut statuses = Vec::from_iter(stored.iter().filter_map(Status::decode));
+        let all = stored.as_deref().unwrap_or_default();
+        let mut statuses = Vec::from_iter(all.iter().filter_map(Status::decode));
         statuses.sort_by_cached_key(Status::name);
-        let gap = match stored.len() - statuses.len() {
-            _ if stored.len() >= READ_LIMIT => Some(format!(
+
+        let gap = match (&stored, all.len() - statuses.len()) {
+            (Err(error), _) => Some(format!(
+                "cannot read the statuses of other instances: {}",
+                with_sources(error)
+            )),
+            (Ok(_), _) if all.len() >= READ_LIMIT => Some(format!(
                 "there are over {} statuses, so instances may be missing",
                 READ_LIMIT - 1
             )),
-            0 => None,
-            1 => Some("1 status cannot be read, so an instance may be missing".to_owned()),
-            count => Some(format!(
+            (Ok(_), 0) => None,
+            (Ok(_), 1) => Some("1 status cannot be read, so an instance may be missing".into()),
+            (Ok(_), count) => Some(format!(
                 "{count} statuses cannot be read, so instances may be missing"
             )),
         };
@@ -116,11 +108,9 @@ impl Instances {
 
     fn other_builds(&self, own: &Status) -> Option<FindingReport> {
         let others = self.serving().filter(|status| status.build != own.build);
+        let names = name_list(others.map(Status::name))?;
 
-        let title = format!(
-            "other builds run on {}",
-            name_list(others.map(Status::name))?
-        );
+        let title = format!("other builds run on {names}");
         let remedy = "finish the upgrade (docs/upgrading.md)";
         Some(finding("other-builds", Note, &title, remedy))
     }
@@ -138,13 +128,9 @@ impl Instances {
     }
 
     fn unreadable(&self) -> Option<FindingReport> {
+        let title = self.gap.as_ref()?;
         let remedy = "this report covers only the instances that it lists, or only this one";
-        Some(finding(
-            "status-unreadable",
-            Note,
-            self.gap.as_ref()?,
-            remedy,
-        ))
+        Some(finding("status-unreadable", Note, title, remedy))
     }
 }
 
