@@ -19,7 +19,7 @@ fn expect_reads(length: usize, expected: usize) {
         let status = if is_refused { 400 } else { 201 };
         exchange.respond(status, &[], &incompressible_bytes(length, 1));
     }));
-    let builder = proxy(&upstream, &postgres.url()).set("store", "timeout = \"60s\"");
+    let builder = proxy(&upstream, &postgres.url()).set("store", "timeout = \"5s\"");
     let proxy = with_keys(builder, &format!("{KEY:?}")).start();
     for key in 0..RECORDS {
         proxy.send(&Req::pay(&format!("k{key:02}")));
