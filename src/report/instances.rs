@@ -300,16 +300,16 @@ mod tests {
     #[test]
     fn difference_is_an_error_once_both_sides_are_a_minute_old() {
         for (own_age, other_age, severity) in [
-            (60_000, 59_999, Severity::Warning),
-            (59_999, u64::MAX, Severity::Warning),
-            (60_000, 60_000, Severity::Error),
+            (60_000, 59_999, Warning),
+            (59_999, u64::MAX, Warning),
+            (60_000, 60_000, Error),
         ] {
             let own = json!({"mode_age_ms": own_age});
             let findings = findings(own, [shadowing("b", other_age)]);
 
             assert_eq!(kinds(&findings), ["instances-differ", "other-routes"]);
             assert_eq!(findings[0].severity, severity);
-            assert_eq!(findings[0].fails_check, severity == Severity::Error);
+            assert_eq!(findings[0].fails_check, severity == Error);
             assert_eq!(
                 findings[0].details,
                 ["`pay` enforces on a at :80, but not on b at :80"]
@@ -327,7 +327,7 @@ mod tests {
 
         let finding = Instances::decode(Ok(sides.into())).disagreement();
 
-        assert_eq!(finding.unwrap().severity, Severity::Error);
+        assert_eq!(finding.unwrap().severity, Error);
     }
 
     #[test]
@@ -337,7 +337,7 @@ mod tests {
 
             let findings = findings(own, [old, shadowing("c", 60_000)]);
 
-            assert_eq!(findings[0].severity, Severity::Error);
+            assert_eq!(findings[0].severity, Error);
         }
     }
 
