@@ -83,7 +83,7 @@ impl Size {
 mod tests {
     use std::panic::catch_unwind;
 
-    use super::{MatchBudget::*, *};
+    use super::MatchBudget::*;
     use crate::idempotency::policy::{KeyPattern, condition::Condition};
 
     fn matches(pattern: &str, value: &str) -> bool {
