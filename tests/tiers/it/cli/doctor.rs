@@ -199,7 +199,7 @@ fn unknown_outcomes(config: &ProxyBuilder, address: &str) -> String {
 fn unknown_outcome_is_reported_among_thousands_of_routes() {
     let upstream = Upstream::start(execute_and_disconnect());
     let mut config = Proxy::builder(&upstream).store("file:records.db");
-    for number in 0..2000 {
+    for number in 0..2200 {
         // Each series repeats the name, so `/metrics` grows as it does with many more routes.
         config = config.route(&format!("name = 'r{number:063}'\npath = '/r{number}'"));
     }
@@ -238,7 +238,7 @@ fn unknown_outcomes_that_cannot_be_counted_get_a_warning_with_the_cause() {
     let row = unknown_outcomes(&config, &proxy.admin_address());
     assert!(row.contains("none in the last count"), "{row}");
 
-    expect(&config, "", "the admin API is disabled");
+    expect(&config, "off", "the admin API is disabled");
 
     let other_server = Upstream::start(Script::on_request(|exchange| {
         exchange.respond(503, &[], b"");

@@ -30,7 +30,7 @@ fn builder(upstream: &Upstream, lines: &str) -> ProxyBuilder {
     let lines = lines.replace("PATTERN", PATTERN);
     Proxy::builder(upstream)
         .env("TOKIO_WORKER_THREADS", "1")
-        .route(&format!("name = 'rpc'\npath = '/rpc'\n{lines}"))
+        .route(&format!("name = 'pay'\npath = '/rpc'\n{lines}"))
 }
 
 fn call(text: &str) -> Req {
@@ -191,9 +191,9 @@ fn lookup_can_refuse_the_caller() {
 
 #[test]
 fn long_match_delays_neither_other_payments_nor_the_end_of_a_shutdown() {
-    // This takes minutes to match, so the test never waits for its end.
-    let upstream = Upstream::start(Script::on_request(answer("a".repeat(16 << 20))));
-    let route = "outcome.release_if = ['body~=PATTERN']\nmax_response_body = '16MiB'";
+    // This is the longest value that a pattern reads. The test never waits for the match to end.
+    let upstream = Upstream::start(Script::on_request(answer("a".repeat(1 << 20))));
+    let route = "outcome.release_if = ['body~=PATTERN']\nmax_response_body = '2MiB'";
     let mut proxy = builder(&upstream, route)
         .store("file:records.db")
         .set("server", "shutdown_grace = '0s'")
