@@ -279,7 +279,7 @@ impl Admin {
             .route("/livez", get(async || "ok\n"))
             .route("/readyz", get(readyz))
             .route("/startupz", get(startupz))
-            .route(server::METRICS_PATH, get(metrics))
+            .route("/metrics", get(metrics))
             .route("/openapi.json", get(async || Json(&*openapi::DOCUMENT)))
             .method_not_allowed_fallback(method_not_allowed)
             .fallback_service(authenticated)

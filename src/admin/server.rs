@@ -46,8 +46,6 @@ use crate::{
     telemetry::{LogLimiter, log::with_sources},
 };
 
-pub(super) const METRICS_PATH: &str = "/metrics";
-
 const MAX_CONNECTIONS: usize = 64;
 
 /// With more open connections than this, none is kept alive. The others stay available to health
@@ -248,7 +246,7 @@ impl Connection {
         // The handler runs in its own task, so that an operator's change is completed and audited
         // even if the client disconnects. A scrape ends with its connection instead, because scrapes
         // wait for each other, and abandoned ones would pile up.
-        let is_scrape = request.uri().path() == METRICS_PATH;
+        let is_scrape = request.uri().path() == "/metrics";
         let service = TowerToHyperService::new(self.router.clone());
         let handler = tokio::spawn(service.call(request));
         let _abort = is_scrape.then(|| DropGuard::new(handler.abort_handle(), |task| task.abort()));
