@@ -95,7 +95,7 @@ def time_instance(testbed: Testbed, store: Store | None, settings: dict[str, obj
     return instance, times | {f"`GET {path}`": seconds(partial(instance.admin, path)) for path in ENDPOINTS}
 
 
-def with_records(kind: type[Store], testbed: Testbed, count: int) -> Times:
+def with_records(kind: Callable[[Testbed], Store], testbed: Testbed, count: int) -> Times:
     store = kind(testbed)
     first = testbed.oncegate(store, SETTINGS)
     SMALL.with_key(KEY).fetch(first.port)
@@ -172,7 +172,9 @@ def with_operations(testbed: Testbed, count: int) -> Times:
 
 
 def records(options: argparse.Namespace) -> str:
-    tables = (compare(options, f"Records, {kind.name}", options.records, partial(with_records, kind)) for kind in STORES)
+    tables = (
+        compare(options, f"Records, {kind.name}", options.records, partial(with_records, kind)) for kind in STORES
+    )
     return "\n".join(tables)
 
 

@@ -13,7 +13,7 @@ import os
 import statistics
 import subprocess
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TextIO
@@ -118,7 +118,7 @@ def compare_builds(options: argparse.Namespace) -> None:
         raise BenchmarkError(f"missed the target: a ratio of at most {MAX_RATIO}")
 
 
-def time_runs(binary: Path, kind: type[Store], rows: int) -> dict[str, float]:
+def time_runs(binary: Path, kind: Callable[[Testbed], Store], rows: int) -> dict[str, float]:
     """Returns the microseconds per row of a dry run, and of the real run that follows it."""
     with Testbed(binary) as testbed:
         instance = start_with_unknown_records(testbed, kind(testbed), rows)
