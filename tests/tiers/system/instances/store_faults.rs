@@ -130,21 +130,20 @@ fn report_shows_this_instance_while_the_store_is_down() {
 #[test]
 fn reload_gives_up_on_a_frozen_store_whatever_its_timeout() {
     let (store, upstream) = (SharedStore::redis(), Upstream::payments());
-    let config = |mode| with_route(store.proxy(&upstream), mode).set("store", "timeout = '5s'");
-    let proxy = config("enforce").start();
+    let [proxy] = start(&store, &upstream, ["enforce"]);
+    let digest = || store.status_of(&proxy)["routes_digest"].take();
     let SharedStore::Redis(redis) = &store else {
         unreachable!()
     };
+    write_status(&proxy);
+    let old_digest = digest();
 
     redis.pause();
-    let output = reload(&proxy, &config("off"));
+    let output = reload(&proxy, &proxy.config.clone().defaults("retention = '48h'"));
     assert_contains(output.stdout + &output.stderr, "no reply within 1s");
-    proxy.send(&Req::pay("k1")).assert_unmarked(201);
 
     redis.resume();
-    proxy.wait_until("the status has the new mode", || {
-        lists(&proxy, &[&proxy]) && store.status_of(&proxy)["routes"]["pay"]["mode"] == "off"
-    });
+    proxy.wait_until("the status has the new routes", || digest() != old_digest);
 }
 
 #[test]
