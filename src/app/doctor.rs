@@ -15,7 +15,11 @@ use oncegate_core::idempotency::{
 };
 
 use super::{certificates, fd_limit};
-pub(crate) use crate::store::backend::finding::{CheckStatus, Finding};
+pub(crate) use crate::store::{
+    Location,
+    backend::finding::{CheckStatus, Finding},
+    checks::unresolved::{MAX_PAUSE, UnknownCount, UnknownTotals},
+};
 use crate::{
     admin::token_file::{TokenFile, TokenFileError},
     config::Settings,
@@ -24,11 +28,8 @@ use crate::{
     report::{Instances, name_list},
     runtime::descriptors,
     store::{
-        self, Location,
-        checks::{
-            encryption, id_settings,
-            unresolved::{self, UnknownCount},
-        },
+        self,
+        checks::{encryption, id_settings, unresolved},
         open,
     },
     telemetry::{log::with_sources, timestamp},

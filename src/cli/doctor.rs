@@ -17,12 +17,14 @@ use super::{
 };
 use crate::{
     app::{
-        doctor::{self, CheckResults, CheckStatus, FIX_STORE, Finding, run_checks, uncounted},
+        doctor::{
+            self, CheckResults, CheckStatus, FIX_STORE, Finding, Location, MAX_PAUSE, run_checks,
+            uncounted,
+        },
         unsafe_text::escaped,
     },
     config::{Diagnostic, Flags, Settings, Severity},
     http_client::{Limits, RequestError},
-    store::{Location, checks::unresolved::MAX_PAUSE},
 };
 
 const READYZ_LIMITS: Limits = Limits {

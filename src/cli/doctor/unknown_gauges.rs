@@ -5,9 +5,9 @@ use std::{collections::HashSet, time::Duration};
 use http::StatusCode;
 
 use crate::{
+    app::doctor::{UnknownCount, UnknownTotals},
     cli::admin_client,
     http_client::Limits,
-    store::checks::unresolved::{UnknownCount, UnknownTotals},
 };
 
 /// The response has about 4 KiB for each route that the instance has had since its start.

@@ -58,7 +58,7 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "app",
-        "idempotency sys host_port runtime failpoint tls routes report telemetry jwt store \
+        "idempotency sys host_port plural runtime failpoint tls routes report telemetry jwt store \
          upstream proxy server admin config",
     ),
     (
