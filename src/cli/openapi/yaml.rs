@@ -241,8 +241,16 @@ pub(super) fn to_json(root: &Value) -> String {
         Regex::new(r#"(?m)(^ *|: )"\u{FFFF}([\w.+-]+)""#).expect("the pattern is valid")
     });
 
-    let json = format!("{root:#}\n");
-    escape_json(&QUOTED.replace_all(&json, "$1$2"))
+    let mut json = String::new();
+    for line in format!("{root:#}\n").split_inclusive('\n') {
+        // Few lines have the marker, and the pattern is much slower than this search.
+        if line.contains(VERBATIM) {
+            json += &QUOTED.replace_all(line, "$1$2");
+        } else {
+            json += line;
+        }
+    }
+    escape_json(&json)
 }
 
 pub(super) fn to_yaml(root: &Value) -> String {
