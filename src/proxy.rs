@@ -6,6 +6,7 @@ pub(crate) mod access_log;
 pub(crate) mod body;
 mod error;
 mod limits;
+mod matching;
 pub(crate) mod observe;
 mod passthrough;
 pub(crate) mod protect;

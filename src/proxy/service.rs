@@ -20,6 +20,7 @@ use super::{
     access_log::AccessLog,
     body::{self, Body, Resumed, Upload},
     error::{ProxyError, problem_reply},
+    matching,
     passthrough::{self, ForwardResult},
     protect::{identify, protect},
     reply::{
@@ -36,11 +37,7 @@ use super::{
     shadow::{self, AdmittedKey},
     simulated,
 };
-use crate::{
-    answer::IdempotencyStatus,
-    fault::Cause,
-    runtime::{blocking, shutdown::Phase},
-};
+use crate::{answer::IdempotencyStatus, fault::Cause, runtime::shutdown::Phase};
 
 pub(crate) enum Prepared<U> {
     Valid(Box<ValidRequest<U>>),
@@ -239,7 +236,7 @@ async fn finish_unrouted(
             (Arc::clone(routed.route), routed.admission)
         }
     };
-    let Ok((route, admission)) = blocking::run_matcher(estimate).await else {
+    let Ok((route, admission)) = matching::run_matcher(estimate).await else {
         return reply.response;
     };
 

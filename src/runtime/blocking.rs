@@ -6,7 +6,6 @@
 
 use std::sync::LazyLock;
 
-use oncegate_core::idempotency::policy::MatchBudget;
 use tokio::{
     sync::Semaphore,
     task::{JoinError, spawn_blocking},
@@ -16,11 +15,6 @@ use super::{memory_budget::LARGE_REQUEST_BYTES, workers};
 
 /// Limits the work of [`run`].
 static PERMITS: LazyLock<Semaphore> = LazyLock::new(one_per_worker);
-/// Limits long matches, except for those of [`OUTCOME_MATCH_PERMITS`].
-static MATCH_PERMITS: LazyLock<Semaphore> = LazyLock::new(one_per_worker);
-/// Limits the long matches that classify the response to an execution. Any stranger can fill the
-/// queue of [`MATCH_PERMITS`], which must not keep an outcome from being stored.
-pub(crate) static OUTCOME_MATCH_PERMITS: LazyLock<Semaphore> = LazyLock::new(one_per_worker);
 /// Limits the parsing of bodies over [`MAX_INLINE_PARSE_BYTES`] and up to [`MAX_INLINE_BYTES`].
 static SMALL_BODY_PERMITS: LazyLock<Semaphore> = LazyLock::new(body_permits);
 /// Limits the work on bodies over [`MAX_INLINE_BYTES`] and up to [`LARGE_REQUEST_BYTES`].
@@ -33,17 +27,13 @@ const MAX_INLINE_BYTES: usize = 64 << 10;
 
 /// The largest body that is parsed on a worker thread. That takes about a millisecond if it has
 /// nothing but the shortest elements or members.
-const MAX_INLINE_PARSE_BYTES: usize = 16 << 10;
-
-/// What the patterns of one decision may cost on a worker thread. Matches that exceed this are
-/// *long*. With usual patterns, it lasts for about a millisecond.
-pub(crate) const WORKER_BUDGET: MatchBudget = MatchBudget::Limited(500_000);
+pub(crate) const MAX_INLINE_PARSE_BYTES: usize = 16 << 10;
 
 /// The most permits for each size of body. It keeps the parsers' memory independent of the CPU
 /// count.
 const MAX_BODY_PERMITS: usize = 4;
 
-fn one_per_worker() -> Semaphore {
+pub(crate) fn one_per_worker() -> Semaphore {
     Semaphore::new(workers::default_count())
 }
 
@@ -99,48 +89,6 @@ pub(crate) async fn run_parser<T: Send + 'static>(
     } else {
         run_for_body(length, work).await
     }
-}
-
-/// Runs `decide`, which matches patterns and has no side effects. If the matches turn out to be
-/// long, it starts over on a blocking thread.
-///
-/// # Errors
-/// See [`run`].
-pub(crate) async fn run_matcher<T: Send + 'static>(
-    decide: impl Fn() -> T + Send + 'static,
-) -> Result<T, JoinError> {
-    match WORKER_BUDGET.run(&decide) {
-        Some(decision) => Ok(decision),
-        None => run_long_match(decide).await,
-    }
-}
-
-/// Runs `work`, which has exceeded [`WORKER_BUDGET`], on a blocking thread.
-///
-/// # Errors
-/// See [`run`].
-pub(crate) async fn run_long_match<T: Send + 'static>(
-    work: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, JoinError> {
-    run_limited(&MATCH_PERMITS, work).await
-}
-
-/// Like [`run_parser`], for `work` that also matches patterns. It gets a budget for them, and starts
-/// over on a blocking thread if it returns `None`.
-///
-/// Returns `None` if `work` panics or the runtime is shutting down.
-pub(crate) async fn run_parser_and_matcher<T: Send + 'static>(
-    length: usize,
-    work: impl Fn(MatchBudget) -> Option<T> + Send + 'static,
-) -> Option<T> {
-    let result = if length > MAX_INLINE_PARSE_BYTES {
-        run_parser(length, move || work(MatchBudget::Unlimited)).await
-    } else if let Some(output) = work(WORKER_BUDGET) {
-        return Some(output);
-    } else {
-        run_long_match(move || work(MatchBudget::Unlimited)).await
-    };
-    result.ok().flatten()
 }
 
 /// Like [`run`], with separate `permits`, for work that takes long enough to delay other callers.

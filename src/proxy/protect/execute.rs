@@ -540,13 +540,14 @@ mod tests {
     use crate::{
         proxy::{
             body::Body,
+            matching::OUTCOME_MATCH_PERMITS,
             protect::{
                 claim::tests::{lose_record, registered, stored_state, unreachable},
                 operation::tests::operation,
             },
             samples::{Fixture, Options, head},
         },
-        runtime::{blocking::OUTCOME_MATCH_PERMITS, shutdown::Phase},
+        runtime::shutdown::Phase,
         upstream::HttpVersion,
     };
 

@@ -22,8 +22,8 @@ use parking_lot::Mutex;
 use super::auth_request::{self, AuthError, AuthResponse};
 use crate::{
     fault::{Cause, Fault, LookupKind},
-    proxy::{error::LoggedOut, reply::content_coding, request::RequestContext},
-    runtime::{blocking, boot_time::BootTime},
+    proxy::{error::LoggedOut, matching, reply::content_coding, request::RequestContext},
+    runtime::boot_time::BootTime,
     telemetry::{LogLimiter, timestamp},
     upstream::{CheckAnswer, Destination},
 };
@@ -188,7 +188,7 @@ async fn without_identity(
     };
 
     // A mistake in the template may get the same error as an expired session.
-    let condition = blocking::run_matcher(find_refusal).await.ok()??;
+    let condition = matching::run_matcher(find_refusal).await.ok()??;
     let cause = cause_for("matched outcome.release_if");
 
     // Only a client of the lookup's own URL expects an error inside a 200. Any other would take it

@@ -24,16 +24,14 @@ use oncegate_core::{
 };
 use tokio::time::Instant;
 
-use crate::{
-    proxy::{
-        ConfigSnapshot,
-        access_log::AccessLog,
-        body::{self, PeekEnd, Upload},
-        observe::missed_when,
-        protect::{operation, parsed_body::ParsedBody},
-        request::{InboundHead, RequestContext, request_head},
-    },
-    runtime::blocking::{self, WORKER_BUDGET},
+use crate::proxy::{
+    ConfigSnapshot,
+    access_log::AccessLog,
+    body::{self, PeekEnd, Upload},
+    matching::{self, WORKER_BUDGET},
+    observe::missed_when,
+    protect::{operation, parsed_body::ParsedBody},
+    request::{InboundHead, RequestContext, request_head},
 };
 
 pub(super) struct Admitted {
@@ -91,7 +89,7 @@ impl ByHead {
         let inbound = Arc::clone(&context.inbound);
         let decide = move || Self::decide(&config, &inbound, MatchBudget::Unlimited);
 
-        let decided = blocking::run_long_match(decide).await;
+        let decided = matching::run_long_match(decide).await;
         decided.ok().flatten().unwrap_or_else(|| {
             let defaults = &context.config.routes.defaults;
             Self::new(defaults, Admission::Reject(Rejection::Draining), None)
@@ -339,7 +337,7 @@ async fn admit_with_body(
     };
 
     // Large bodies and long matches take another thread, which can fail during shutdown.
-    let decided = blocking::run_parser_and_matcher(length, decide).await;
+    let decided = matching::run_parser_and_matcher(length, decide).await;
     let admitted = decided.unwrap_or_else(|| by_head.reject(Rejection::Draining));
 
     access.set_route(

@@ -25,12 +25,11 @@ use super::{Forwarded, PendingRequest, upload::ObservedBody};
 use crate::{
     fault::{Cause, Fault},
     proxy::{
-        ConfigSnapshot, Proxy,
+        ConfigSnapshot, Proxy, matching,
         random::random_token,
         reply::problem::cause,
         request::{self, InboundHead},
     },
-    runtime::blocking,
     store::StoreError,
     telemetry::timestamp,
 };
@@ -349,7 +348,7 @@ impl Observer {
             Some(key.and_then(|key| Parsed::new(&route, &head, key, &fields)))
         };
 
-        let parsed = blocking::run_parser_and_matcher(length, parse).await;
+        let parsed = matching::run_parser_and_matcher(length, parse).await;
         parsed.unwrap_or(Err(NoClaim::NotObserved(Cause::no_fault(
             "oncegate is shutting down",
         ))))

@@ -18,11 +18,11 @@ use oncegate_core::{
 
 use super::{Execution, upstream_result::UpstreamResult};
 use crate::{
-    proxy::request::{InboundHead, request_head},
-    runtime::{
-        blocking::{self, OUTCOME_MATCH_PERMITS, WORKER_BUDGET},
-        shutdown::Phase,
+    proxy::{
+        matching::{OUTCOME_MATCH_PERMITS, WORKER_BUDGET},
+        request::{InboundHead, request_head},
     },
+    runtime::{blocking, shutdown::Phase},
 };
 
 pub(super) struct Classified {

@@ -27,11 +27,12 @@ use crate::{
     failpoint::{self, Point},
     proxy::{
         body::{self, ResponseBuffer},
+        matching,
         passthrough::{self, Received},
         protect::auth_request,
         reply::{content_coding, cors},
     },
-    runtime::{blocking, memory_budget::MemoryBudget},
+    runtime::memory_budget::MemoryBudget,
     telemetry::timestamp,
     upstream::{Destination, LastAddress, Upstream, UpstreamBody, UpstreamPermit},
 };
@@ -368,7 +369,7 @@ impl Fetched {
             route.policy.check_probe_body(status, fields).err()
         };
 
-        let checked = blocking::run_matcher(check).await;
+        let checked = matching::run_matcher(check).await;
         checked.map_err(|_| Failure::inconclusive("oncegate is shutting down"))
     }
 

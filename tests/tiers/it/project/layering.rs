@@ -16,7 +16,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("host_port", ""),
     ("plural", ""),
     ("file_error", ""),
-    ("runtime", "idempotency sys"),
+    ("runtime", "sys"),
     ("failpoint", "idempotency"),
     ("tls", "idempotency file_error"),
     ("http_client", "host_port tls"),
