@@ -16,7 +16,6 @@ use oncegate_core::idempotency::{
 
 use super::{certificates, fd_limit};
 pub(crate) use crate::store::{
-    Location,
     backend::finding::{CheckStatus, Finding},
     checks::unresolved::{MAX_PAUSE, UnknownCount, UnknownTotals},
 };
@@ -28,7 +27,7 @@ use crate::{
     report::{Instances, name_list},
     runtime::descriptors,
     store::{
-        self,
+        self, Location,
         checks::{encryption, id_settings, unresolved},
         open,
     },

@@ -18,8 +18,7 @@ use super::{
 use crate::{
     app::{
         doctor::{
-            self, CheckResults, CheckStatus, FIX_STORE, Finding, Location, MAX_PAUSE, run_checks,
-            uncounted,
+            self, CheckResults, CheckStatus, FIX_STORE, Finding, MAX_PAUSE, run_checks, uncounted,
         },
         unsafe_text::escaped,
     },
@@ -136,7 +135,7 @@ impl Instance {
 }
 
 /// Counts unknown records in a shared store, or else takes the count of the running `instance`.
-/// Returns `None` only if there can be no records.
+/// Returns `None` only if there can be no records, or the instance is not running.
 async fn check_unknown_records(
     settings: &Settings,
     instance: Option<&Instance>,
@@ -151,11 +150,8 @@ async fn check_unknown_records(
     };
     match readiness {
         Ok(_) => {}
-        // A memory store ends with its instance.
-        Err(RequestError::Connect(_)) if settings.store.location == Location::Memory => {
-            return None;
-        }
-        Err(RequestError::Connect(_)) if is_store_new => return None,
+        // The finding about the instance says this.
+        Err(RequestError::Connect(_)) => return None,
         Err(_) => {
             let remedy = "run this command again while the instance is running";
             return Some(uncounted("no instance answers", remedy));
@@ -199,11 +195,9 @@ fn check_readiness(instance: Instance, is_store_new: bool) -> Finding {
         }
         Err(RequestError::Connect(_)) => {
             let message = format!("not running (cannot connect to {address})");
-            Finding::warning(
-                CHECK,
-                message,
-                "to check its readiness, start it and run this command again",
-            )
+            let remedy = "to check its readiness and any unknown outcomes in its own store, \
+                          start it and run this command again";
+            Finding::warning(CHECK, message, remedy)
         }
         Err(error) => {
             let message = admin_client::describe_error(&address, &error);

@@ -241,8 +241,8 @@ fn unknown_outcomes_that_cannot_be_counted_get_a_warning_with_the_cause() {
     proxy.wait_until("the first count has ended", || {
         Scrape::fetch(&proxy).get("oncegate_unknown_index_complete") == 1.0
     });
-    let row = unknown_outcomes(&config, &proxy.admin_address());
-    assert!(row.contains("none in the last count"), "{row}");
+    let counted = unknown_outcomes(&config, &proxy.admin_address());
+    assert!(counted.contains("none in the last count"), "{counted}");
 
     expect(&config, "off", "the admin API is disabled");
 
@@ -255,7 +255,15 @@ fn unknown_outcomes_that_cannot_be_counted_get_a_warning_with_the_cause() {
     // The store of a killed instance is the most likely to have unknown outcomes.
     drop(proxy);
     let address = format!("127.0.0.1:{}", refused_port());
-    expect(&config, &address, "no instance answers");
+    let stopped = config
+        .clone()
+        .set("admin", &format!("listen = '{address}'"));
+    stopped.write();
+    let row = row(&doctor(&stopped.file()).1, "instance");
+    assert!(
+        row.contains("unknown outcomes") && row.contains("\"warn\""),
+        "{row}"
+    );
 
     let config = config.store(&format!("redis://{address}/0"));
     expect(&config, &address, "the store is unreachable");
