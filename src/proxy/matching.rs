@@ -7,10 +7,14 @@ use tokio::{sync::Semaphore, task::JoinError};
 
 use crate::runtime::blocking::{MAX_INLINE_PARSE_BYTES, one_per_worker, run_limited, run_parser};
 
-/// Limits long matches, except for those of [`OUTCOME_MATCH_PERMITS`].
-static MATCH_PERMITS: LazyLock<Semaphore> = LazyLock::new(one_per_worker);
+thread_local! {
+    /// Limits a worker's long matches to one. With a shared queue, one HTTP/2 connection could
+    /// delay the retries on every worker past their `key.window`, so that they execute again.
+    static MATCH_PERMIT: &'static Semaphore = Box::leak(Box::new(Semaphore::new(1)));
+}
+
 /// Limits the long matches that classify the response to an execution. Any stranger can fill the
-/// queue of [`MATCH_PERMITS`], which must not keep an outcome from being stored.
+/// queue of [`MATCH_PERMIT`], which must not keep an outcome from being stored.
 pub(super) static OUTCOME_MATCH_PERMITS: LazyLock<Semaphore> = LazyLock::new(one_per_worker);
 
 /// What the patterns of one decision may cost on a worker thread. Matches that exceed this are
@@ -38,7 +42,8 @@ pub(super) async fn run_matcher<T: Send + 'static>(
 pub(super) async fn run_long_match<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, JoinError> {
-    run_limited(&MATCH_PERMITS, work).await
+    let permit = MATCH_PERMIT.with(|permit| *permit);
+    run_limited(permit, work).await
 }
 
 /// Like [`run_parser`], for `work` that also matches patterns. It gets a budget for them, and starts
@@ -57,4 +62,35 @@ pub(super) async fn run_parser_and_matcher<T: Send + 'static>(
         run_long_match(move || work(MatchBudget::Unlimited)).await
     };
     result.ok().flatten()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{sync::mpsc, thread};
+
+    use futures_util::future::poll_immediate;
+    use tokio::runtime::Builder;
+
+    use super::*;
+    use crate::runtime::workers;
+
+    #[tokio::test]
+    async fn long_matches_of_one_worker_do_not_delay_those_of_another() {
+        let (mut blocked, mut blockers) = (Vec::new(), Vec::new());
+        for _ in 0..workers::default_count() {
+            let (blocker, unblocked) = mpsc::channel::<()>();
+            let mut work = Box::pin(run_long_match(move || unblocked.recv()));
+            assert!(poll_immediate(&mut work).await.is_none());
+
+            blocked.push(work);
+            blockers.push(blocker);
+        }
+
+        let other_worker = thread::spawn(|| {
+            let runtime = Builder::new_current_thread().build().unwrap();
+            runtime.block_on(run_long_match(|| "matched")).unwrap()
+        });
+
+        assert_eq!(other_worker.join().unwrap(), "matched");
+    }
 }
