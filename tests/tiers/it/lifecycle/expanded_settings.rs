@@ -346,7 +346,12 @@ fn many_routes_with_secrets_need_little_memory() {
             "name = 'hook-{number}'\npath = '/hook/{secret}'\nhost = 'hooks.test'"
         ));
     }
-    proxy.reload(&config).unwrap();
+    // On a busy machine, a debug build can exceed the time limit for loading a file.
+    proxy.wait_until("the file is loaded", || match proxy.reload(&config) {
+        Ok(()) => true,
+        Err(log) if log.contains("loading the configuration took over") => false,
+        Err(log) => panic!("{log}"),
+    });
     assert!(proxy.peak_memory() < LIMIT);
 
     let path = "/hook/canary-7-of-the-hook";

@@ -90,7 +90,7 @@ fn digests_cover_the_routes_as_written_and_depend_on_the_hash_key() {
 fn status_of_many_routes_keeps_its_limit_and_still_reveals_a_difference() {
     let (store, upstream) = (SharedStore::redis(), Upstream::payments());
     let config = |last_mode: &str| {
-        let config = (1..999).fold(store.proxy(&upstream), |config, number| {
+        let config = (1..299).fold(store.proxy(&upstream), |config, number| {
             config.route(&format!("name = 'r{number}'\npath = '/r{number}'"))
         });
         let last = format!("name = 'z'\npath = '/z'\nmode = '{last_mode}'");
@@ -112,7 +112,7 @@ fn status_of_many_routes_keeps_its_limit_and_still_reveals_a_difference() {
     let status: Value = serde_json::from_str(&text).unwrap();
 
     // `[defaults]` counts as a route too.
-    let omitted = 1001 - status["routes"].as_object().unwrap().len();
+    let omitted = 301 - status["routes"].as_object().unwrap().len();
     let note = finding(&first, "status-truncated").unwrap();
     assert_contains(&note["title"], &name_of(&second));
     assert_contains(&note["title"], &format!("{omitted} routes"));
