@@ -93,7 +93,8 @@ fn status_of_many_routes_keeps_its_limit_and_still_reveals_a_difference() {
         let config = (1..299).fold(store.proxy(&upstream), |config, number| {
             config.route(&format!("name = 'r{number}'\npath = '/r{number}'"))
         });
-        let last = format!("name = 'z'\npath = '/z'\nmode = '{last_mode}'");
+        // A shorter name than the others could fit in the last bytes of a status.
+        let last = format!("name = 'the-last'\npath = '/z'\nmode = '{last_mode}'");
         with_route(config.route(&last), "enforce")
     };
     let [first, second] = [config("enforce").start(), config("enforce").start()];
@@ -117,8 +118,8 @@ fn status_of_many_routes_keeps_its_limit_and_still_reveals_a_difference() {
     assert_contains(&note["title"], &name_of(&second));
     assert_contains(&note["title"], &format!("{omitted} routes"));
 
-    // The first status leaves out `z`, so the second instance has only its digest to go by.
-    assert_eq!(store.status_of(&first)["routes"]["z"], Value::Null);
+    // The first status leaves that route out, so the second instance has only its digest.
+    assert_eq!(store.status_of(&first)["routes"]["the-last"], Value::Null);
     for reader in [&first, &second] {
         let differ = finding(reader, "instances-differ").unwrap();
         assert_contains(&differ, &name_of(&first));
