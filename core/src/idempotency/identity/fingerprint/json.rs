@@ -7,7 +7,7 @@
 
 mod ignored;
 
-use std::ops::RangeInclusive;
+use std::{cmp::Ordering, ops::RangeInclusive};
 
 use self::ignored::Ignored;
 use crate::idempotency::message::JsonPointer;
@@ -16,8 +16,22 @@ use crate::idempotency::message::JsonPointer;
 /// Frozen: see `docs/upgrading.md`.
 const MAX_DEPTH: usize = 128;
 
-/// Most objects have no more members than this.
-const USUAL_MEMBERS: usize = 16;
+/// Most bodies have no more members than this in an object and those around it.
+const USUAL_MEMBERS: usize = 32;
+
+/// Whether a byte in a string stands for itself. A lookup is faster than three comparisons.
+static IS_PLAIN: [bool; 256] = {
+    let mut table = [true; 256];
+    table[b'"' as usize] = false;
+    table[b'\\' as usize] = false;
+
+    let mut control = 0;
+    while control < b' ' as usize {
+        table[control] = false;
+        control += 1;
+    }
+    table
+};
 
 /// Frozen: see `docs/upgrading.md`.
 const STRING_TAG: u8 = b'"';
@@ -55,26 +69,32 @@ pub(super) fn canonical(body: &[u8], ignore: &[String]) -> Option<Vec<u8>> {
     let mut reader = Canonicalizer {
         rest: body,
         out: Vec::with_capacity(body.len() + 1),
+        depth: 0,
+        members: Vec::with_capacity(USUAL_MEMBERS),
         sorted: Vec::new(),
     };
-    reader.read_value(&ignored)?;
+    reader.read_value(ignored.as_ref())?;
     reader.skip_whitespace();
     if !reader.rest.is_empty() {
         return None;
     }
 
     // The empty pointer ignores the whole document.
-    if ignored.has_value() {
+    if ignored.is_some_and(|ignored| ignored.has_value()) {
         reader.out.clear();
     }
     Some(reader.out)
 }
 
 /// Reads JSON from `rest` and writes its canonical form to `out`. Methods return `None` if there is
-/// no canonical form.
+/// no canonical form. They get `ignored` only for a value that a pointer leads to or through.
 struct Canonicalizer<'a> {
     rest: &'a [u8],
     out: Vec<u8>,
+    /// The number of arrays and objects that are open.
+    depth: usize,
+    /// The members so far of each object that is open.
+    members: Vec<Member>,
     /// The buffer in which every object is sorted. It is empty at other times.
     sorted: Vec<u8>,
 }
@@ -84,16 +104,27 @@ struct Member {
     start: usize,
     value_start: usize,
     end: usize,
+    /// The first bytes of the name, padded with zeros. They decide most comparisons.
+    name_prefix: u32,
     is_ignored: bool,
 }
 
+impl Member {
+    fn compare_names(&self, other: &Self, out: &[u8]) -> Ordering {
+        let name = |member: &Self| &out[member.start..member.value_start];
+
+        let by_prefix = self.name_prefix.cmp(&other.name_prefix);
+        by_prefix.then_with(|| name(self).cmp(name(other)))
+    }
+}
+
 impl Canonicalizer<'_> {
-    fn read_value(&mut self, ignored: &Ignored<'_>) -> Option<()> {
+    fn read_value(&mut self, ignored: Option<&Ignored<'_>>) -> Option<()> {
         self.skip_whitespace();
 
         match self.rest.first()? {
-            b'{' if ignored.depth < MAX_DEPTH => self.read_object(ignored),
-            b'[' if ignored.depth < MAX_DEPTH => self.read_array(ignored),
+            b'{' if self.depth < MAX_DEPTH => self.read_object(ignored),
+            b'[' if self.depth < MAX_DEPTH => self.read_array(ignored),
             b'"' => self.read_string(),
             b'-' | b'0'..=b'9' => self.read_number(),
             b't' => self.read_literal(b"true"),
@@ -103,66 +134,70 @@ impl Canonicalizer<'_> {
         }
     }
 
-    fn read_object(&mut self, ignored: &Ignored<'_>) -> Option<()> {
+    fn read_object(&mut self, ignored: Option<&Ignored<'_>>) -> Option<()> {
         self.expect(b'{')?;
         self.out.push(b'{');
-        let start = self.out.len();
+        self.depth += 1;
+        let (start, first_member) = (self.out.len(), self.members.len());
 
-        let mut members = Vec::with_capacity(USUAL_MEMBERS);
         self.skip_whitespace();
         let mut has_more = self.rest.first() != Some(&b'}');
         while has_more {
-            members.push(self.read_member(ignored)?);
+            self.read_member(ignored)?;
             has_more = self.accept(b',');
         }
         self.expect(b'}')?;
 
-        self.sort_members(start, members)?;
+        self.sort_members(start, first_member)?;
+        self.members.truncate(first_member);
+        self.depth -= 1;
         self.out.push(b'}');
         Some(())
     }
 
     /// Reads a member's name and value. An ignored member is written too, so that `sort_members`
     /// can detect a repetition before it removes the member.
-    fn read_member(&mut self, ignored: &Ignored<'_>) -> Option<Member> {
+    fn read_member(&mut self, ignored: Option<&Ignored<'_>>) -> Option<()> {
         let start = self.out.len();
-        self.skip_whitespace();
         self.read_string()?;
         let value_start = self.out.len();
 
-        // The name lies between `STRING_TAG` and `STRING_END`.
-        let name = self.out.get(start + 1..value_start - 1)?;
-        let ignored_in_member = ignored.member(name);
+        // The name lies between `STRING_TAG` and `STRING_END`. The latter is compared too.
+        let terminated_name = self.out.get(start + 1..)?;
+        let (_, name) = terminated_name.split_last()?;
+        let byte = |index: usize| terminated_name.get(index).copied().unwrap_or(0);
+        let name_prefix = u32::from_be_bytes([byte(0), byte(1), byte(2), byte(3)]);
+        let ignored_in_member = ignored.and_then(|ignored| ignored.member(name));
 
         self.expect(b':')?;
-        self.read_value(&ignored_in_member)?;
+        self.read_value(ignored_in_member.as_ref())?;
 
-        Some(Member {
+        self.members.push(Member {
             start,
             value_start,
             end: self.out.len(),
-            is_ignored: ignored_in_member.has_value(),
-        })
+            name_prefix,
+            is_ignored: ignored_in_member.is_some_and(|ignored| ignored.has_value()),
+        });
+        Some(())
     }
 
     /// Sorts the members of the object at `start` by name and removes the ignored ones. Returns
     /// `None` if any name is repeated, even an ignored one.
-    fn sort_members(&mut self, start: usize, mut members: Vec<Member>) -> Option<()> {
-        let out = &self.out;
-        let name = |member: &Member| out.get(member.start..member.value_start);
+    fn sort_members(&mut self, start: usize, first_member: usize) -> Option<()> {
+        let (out, members) = (&self.out, self.members.get_mut(first_member..)?);
+        let order = |one: &Member, other: &Member| one.compare_names(other, out);
 
         // The output can stay as it is if the members are sorted and none is ignored. The
         // comparison is `<`, so a repeated name does not count as sorted.
         let has_ignored = members.iter().any(|member| member.is_ignored);
-        if !has_ignored && members.is_sorted_by(|one, next| name(one) < name(next)) {
+        if !has_ignored && members.is_sorted_by(|one, next| order(one, next).is_lt()) {
             return Some(());
         }
 
-        members.sort_unstable_by(|one, other| name(one).cmp(&name(other)));
-        let has_repeated_name = members
-            .windows(2)
-            .any(|neighbours| name(&neighbours[0]) == name(&neighbours[1]));
-        if has_repeated_name {
+        members.sort_unstable_by(order);
+        let mut neighbours = members.array_windows();
+        if neighbours.any(|[one, next]| order(one, next).is_eq()) {
             return None;
         }
 
@@ -176,19 +211,20 @@ impl Canonicalizer<'_> {
         Some(())
     }
 
-    fn read_array(&mut self, ignored: &Ignored<'_>) -> Option<()> {
+    fn read_array(&mut self, ignored: Option<&Ignored<'_>>) -> Option<()> {
         self.expect(b'[')?;
         self.out.push(b'[');
+        self.depth += 1;
 
-        let ignores_each_element = ignored.has_each_element();
+        let ignores_each_element = ignored.is_some_and(Ignored::has_each_element);
         let mut index = 0;
         self.skip_whitespace();
         let mut has_more = self.rest.first() != Some(&b']');
         while has_more {
             let start = self.out.len();
-            let ignored_in_element = ignored.element(index);
-            self.read_value(&ignored_in_element)?;
-            if ignored_in_element.has_value() {
+            let ignored_in_element = ignored.and_then(|ignored| ignored.element(index));
+            self.read_value(ignored_in_element.as_ref())?;
+            if ignored_in_element.is_some_and(|ignored| ignored.has_value()) {
                 self.out.truncate(start);
                 if ignores_each_element {
                     self.out.push(b'n');
@@ -200,15 +236,16 @@ impl Canonicalizer<'_> {
         }
 
         self.expect(b']')?;
+        self.depth -= 1;
         self.out.push(b']');
         Some(())
     }
 
     fn read_string(&mut self) -> Option<()> {
-        self.rest = self.rest.strip_prefix(b"\"")?;
+        self.expect(b'"')?;
         self.out.push(STRING_TAG);
 
-        let is_special = |&byte: &u8| byte == b'"' || byte == b'\\' || byte < b' ';
+        let is_special = |&byte: &u8| !IS_PLAIN[usize::from(byte)];
         loop {
             let plain_length = self.rest.iter().position(is_special)?;
             let (plain, rest) = self.rest.split_at(plain_length);
@@ -314,27 +351,35 @@ impl Canonicalizer<'_> {
     }
 
     fn skip_whitespace(&mut self) {
-        while let [b' ' | b'\t' | b'\n' | b'\r', rest @ ..] = self.rest {
+        while let [next, rest @ ..] = self.rest
+            && is_whitespace(*next)
+        {
             self.rest = rest;
         }
     }
 
     /// Consumes `byte` if it is the next byte after any whitespace, and returns whether it was.
     fn accept(&mut self, byte: u8) -> bool {
-        self.skip_whitespace();
-
-        match self.rest.split_first() {
-            Some((&next, rest)) if next == byte => {
+        while let [next, rest @ ..] = self.rest {
+            if *next == byte {
                 self.rest = rest;
-                true
+                return true;
             }
-            Some(_) | None => false,
+            if !is_whitespace(*next) {
+                break;
+            }
+            self.rest = rest;
         }
+        false
     }
 
     fn expect(&mut self, byte: u8) -> Option<()> {
         self.accept(byte).then_some(())
     }
+}
+
+fn is_whitespace(byte: u8) -> bool {
+    matches!(byte, b' ' | b'\t' | b'\n' | b'\r')
 }
 
 /// Returns what follows the number at the start of `text` (RFC 8259 §6).

@@ -7,35 +7,32 @@ use core::fmt::NumBuffer;
 
 use crate::idempotency::message::JsonPointer;
 
-/// The pointers that lead to or through one value of a document.
+/// The pointers that lead to or through one value of a document. There is at least one.
 pub(super) struct Ignored<'p> {
     /// The pointers of one group start with the same `depth` segments. A value is in several groups
     /// if both an index and a `*` lead to it. No group is empty.
     groups: Vec<&'p [JsonPointer]>,
     /// The number of arrays and objects around the value.
-    pub(super) depth: usize,
+    depth: usize,
 }
 
 impl<'p> Ignored<'p> {
-    pub(super) fn at_root(pointers: &'p mut [JsonPointer]) -> Self {
+    pub(super) fn at_root(pointers: &'p mut [JsonPointer]) -> Option<Self> {
         pointers.sort_unstable_by(|one, other| one.segments().cmp(other.segments()));
 
-        Self {
-            groups: Vec::from_iter((!pointers.is_empty()).then_some(&*pointers)),
+        let pointers = &*pointers;
+        (!pointers.is_empty()).then(|| Self {
+            groups: vec![pointers],
             depth: 0,
-        }
+        })
     }
 
-    pub(super) fn member(&self, name: &[u8]) -> Self {
+    pub(super) fn member(&self, name: &[u8]) -> Option<Self> {
         self.child(&[name])
     }
 
     /// An index has no sign or leading zero (RFC 6901 §4), so `007` can only be a member name.
-    pub(super) fn element(&self, index: usize) -> Self {
-        // Most routes ignore nothing, so no index needs to be formatted.
-        if self.groups.is_empty() {
-            return self.child(&[]);
-        }
+    pub(super) fn element(&self, index: usize) -> Option<Self> {
         self.child(&[index.format_into(&mut NumBuffer::new()).as_bytes(), b"*"])
     }
 
@@ -48,11 +45,11 @@ impl<'p> Ignored<'p> {
 
     /// Returns whether a pointer ends with a `*` for the elements of this array.
     pub(super) fn has_each_element(&self) -> bool {
-        self.child(&[b"*"]).has_value()
+        self.child(&[b"*"]).is_some_and(|each| each.has_value())
     }
 
     /// Returns the pointers whose next segment is one of `names`.
-    fn child(&self, names: &[&[u8]]) -> Self {
+    fn child(&self, names: &[&[u8]]) -> Option<Self> {
         let mut groups = Vec::new();
         for &group in &self.groups {
             for &name in names {
@@ -68,9 +65,9 @@ impl<'p> Ignored<'p> {
             }
         }
 
-        Self {
+        (!groups.is_empty()).then_some(Self {
             groups,
             depth: self.depth + 1,
-        }
+        })
     }
 }
