@@ -23,6 +23,7 @@ use std::{collections::BTreeMap, str::FromStr};
 
 use http::{HeaderMap, HeaderName, header};
 
+pub(crate) use self::raw_json::Outline;
 pub use self::{body::Body, fields::Fields, pointer::JsonPointer, raw_json::RawJson};
 use self::{
     request::{

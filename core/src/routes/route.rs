@@ -121,6 +121,17 @@ impl Route {
         Fields::read(&Message::request(head, body), self.fields(body))
     }
 
+    /// Returns the fingerprint of a request that has been admitted, and the fields that the route
+    /// uses from then on.
+    pub fn read_operation<'a>(
+        &'a self,
+        head: &RequestHead<'a>,
+        body: &'a [u8],
+    ) -> (Fingerprint, Fields<'a>) {
+        let needed = self.operation_fields(body);
+        Fingerprint::compute_and_read(&self.policy.fingerprint, head, body, needed)
+    }
+
     /// Returns every field of a request that the route uses.
     pub(super) fn fields(&self, body: &[u8]) -> impl Iterator<Item = Cow<'_, FieldSource>> {
         let when = self.matcher.when.iter().map(|condition| &condition.field);
@@ -132,7 +143,7 @@ impl Route {
 
     /// Returns the fields that the route uses once a request has been admitted: those of its
     /// caller, fingerprint, echo, stamp, references and probe.
-    pub fn operation_fields(&self, body: &[u8]) -> Vec<Cow<'_, FieldSource>> {
+    fn operation_fields(&self, body: &[u8]) -> Vec<Cow<'_, FieldSource>> {
         let policy = &self.policy;
         let mut fields = Vec::new();
 

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use oncegate_core::{
     idempotency::{
-        FieldSource, Fields, Fingerprint, IdempotencyKey, Message, Rejection, RequestHead,
+        FieldSource, Fields, Fingerprint, IdempotencyKey, Rejection, RequestHead,
         identity::{
             caller::{BodyCredentialError, BodyCredentials},
             echo::Echo,
@@ -55,11 +55,8 @@ impl ParsedBody {
 
         blocking::run_parser(bytes.len(), move || {
             let head = request_head(&inbound);
-            let fields = Fields::read(
-                &Message::request(&head, &bytes),
-                route.operation_fields(&bytes),
-            );
-            Self::new(&route, &head, &key, bytes.clone(), &fields)
+            let (fingerprint, fields) = route.read_operation(&head, &bytes);
+            Self::new(&route, &head, &key, bytes.clone(), fingerprint, &fields)
         })
         .await
         .map_err(|_| Rejection::Draining)
@@ -71,6 +68,7 @@ impl ParsedBody {
         head: &RequestHead<'_>,
         key: &IdempotencyKey,
         bytes: Bytes,
+        fingerprint: Fingerprint,
         fields: &Fields<'_>,
     ) -> Self {
         let policy = &route.policy;
@@ -102,7 +100,7 @@ impl ParsedBody {
         Self {
             bytes,
             credentials: credentials.transpose(),
-            fingerprint: Fingerprint::from_fields(rules, head, fields),
+            fingerprint,
             fingerprint_with_body,
             references: reference::collect(&policy.reference, head, fields, key),
             echo: rules

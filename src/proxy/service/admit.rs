@@ -15,7 +15,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use oncegate_core::{
     idempotency::{
-        Admission, CancelHeader, Message, PassthroughReason, Rejection,
+        Admission, CancelHeader, Fingerprint, Message, PassthroughReason, Rejection,
         identity::key::KeyError,
         message::request::is_grpc,
         policy::{MatchBudget, Mode},
@@ -322,7 +322,9 @@ async fn admit_with_body(
         missed_when::record(&config, &routed, &head, Some(&fields));
 
         let (buffered, parsed) = if let Admission::Protect(key) = &routed.admission {
-            let mut parsed = ParsedBody::new(routed.route, &head, key, body.clone(), &fields);
+            let route = routed.route;
+            let fingerprint = Fingerprint::from_fields(&route.policy.fingerprint, &head, &fields);
+            let mut parsed = ParsedBody::new(route, &head, key, body.clone(), fingerprint, &fields);
             parsed.upload_time = upload_time;
             (None, Some(Box::new(parsed)))
         } else {

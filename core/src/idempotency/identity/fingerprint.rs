@@ -14,6 +14,8 @@ mod json;
 mod omitted;
 pub(crate) mod xml;
 
+use std::borrow::Cow;
+
 use http::{HeaderMap, HeaderName, Method, header};
 
 use self::body::HashedAs;
@@ -71,6 +73,31 @@ impl Fingerprint {
         Self::from_fields(rules, head, &fields)
     }
 
+    /// Computes the fingerprint and reads the `needed` fields, in one pass over a JSON body where
+    /// that is possible. `needed` must include [`Self::fields`] and `rules.credentials`.
+    pub(crate) fn compute_and_read<'a>(
+        rules: &FingerprintRules,
+        head: &RequestHead<'a>,
+        body: &'a [u8],
+        needed: Vec<Cow<'a, FieldSource>>,
+    ) -> (Self, Fields<'a>) {
+        let message = Message::request(head, body);
+
+        // The fields must come first if the hash omits some, or reuses their decoded XML.
+        if rules.echo.is_some() || !rules.credentials.is_empty() || rules.body == BodyFormat::Xml {
+            let fields = Fields::read(&message, needed);
+            return (Self::from_fields(rules, head, &fields), fields);
+        }
+
+        let hashed = hash_request(rules, head, &Fields::read(&message, None::<&FieldSource>));
+        let outline = match hashed.body {
+            HashedAs::Normalized(outline) => outline,
+            HashedAs::Ignored | HashedAs::Raw => None,
+        };
+        let fields = Fields::read_with_outline(&message, needed, outline.as_ref());
+        (hashed.fingerprint, fields)
+    }
+
     /// Returns the fields that must be located before `body` is hashed under `rules`, apart from
     /// `rules.credentials`, which a route reads for its caller.
     pub(crate) fn fields(rules: &FingerprintRules, body: &[u8]) -> Vec<FieldSource> {
@@ -102,7 +129,7 @@ impl Fingerprint {
         let hashed = hash_request(rules, head, fields);
 
         let must_be_normalized = rules.body.names_a_format() && !fields.message.body.is_empty();
-        if must_be_normalized && hashed.body == HashedAs::Raw {
+        if must_be_normalized && matches!(hashed.body, HashedAs::Raw) {
             return None;
         }
         Some(hashed.fingerprint)
@@ -119,16 +146,16 @@ impl Fingerprint {
 /// Separates fingerprints from other hashes. Frozen: see `docs/upgrading.md`.
 const DOMAIN: &str = "oncegate/fingerprint/v1";
 
-struct HashedRequest {
+struct HashedRequest<'a> {
     fingerprint: Fingerprint,
-    body: HashedAs,
+    body: HashedAs<'a>,
 }
 
-fn hash_request(
+fn hash_request<'a>(
     rules: &FingerprintRules,
     head: &RequestHead<'_>,
-    fields: &Fields<'_>,
-) -> HashedRequest {
+    fields: &Fields<'a>,
+) -> HashedRequest<'a> {
     let headers = head.headers;
     let mut digest = Digest::new(DOMAIN);
 

@@ -3,7 +3,7 @@
 use std::{borrow::Cow, collections::HashMap, ops::Range};
 
 use super::{
-    Body, ExtractError, FieldSource, Message, RawJson, check_length, form,
+    Body, ExtractError, FieldSource, Message, Outline, RawJson, check_length, form,
     json::{self, Target},
     pointer::{scalar, text},
     xml::{self, Selection},
@@ -260,6 +260,15 @@ impl<'a> Fields<'a> {
         message: &Message<'a>,
         fields: impl IntoIterator<Item = impl Into<Cow<'a, FieldSource>>>,
     ) -> Self {
+        Self::read_with_outline(message, fields, None)
+    }
+
+    /// Like [`read`](Self::read). An `outline` must be that of the message's body.
+    pub(crate) fn read_with_outline(
+        message: &Message<'a>,
+        fields: impl IntoIterator<Item = impl Into<Cow<'a, FieldSource>>>,
+        outline: Option<&Outline<'a>>,
+    ) -> Self {
         let mut readings: HashMap<Cow<'a, FieldSource>, Reading> = fields
             .into_iter()
             .map(|field| (field.into(), NOT_READ.clone()))
@@ -304,8 +313,12 @@ impl<'a> Fields<'a> {
                 .collect())
         });
         in_json.read_body(message, |body, pointers| {
-            let targets = json::select_all(body.json()?, pointers).into_iter();
+            let targets = match outline {
+                Some(outline) => json::select_in_outline(outline, pointers),
+                None => json::select_all(body.json()?, pointers),
+            };
             Ok(targets
+                .into_iter()
                 .map(|target| Reading::from_json(target, message.body))
                 .collect())
         });

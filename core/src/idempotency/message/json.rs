@@ -7,7 +7,7 @@ use std::{
     ops::RangeInclusive,
 };
 
-use super::{ByName, ExtractError, RawJson};
+use super::{ByName, ExtractError, Outline, RawJson};
 
 /// Where a pointer leads.
 #[derive(Clone, Copy)]
@@ -38,6 +38,22 @@ type Selected<'a> = Result<Target<'a>, ExtractError>;
 /// Returns the target of each of `pointers`, which are lists of unescaped segments. A result does
 /// not depend on the other pointers.
 pub(super) fn select_all<'a>(document: RawJson<'a>, pointers: &[&[String]]) -> Vec<Selected<'a>> {
+    select_from(document, None, pointers)
+}
+
+/// Like [`select_all`], for a document that has been parsed already.
+pub(super) fn select_in_outline<'a>(
+    outline: &Outline<'a>,
+    pointers: &[&[String]],
+) -> Vec<Selected<'a>> {
+    select_from(outline.document(), Some(outline), pointers)
+}
+
+fn select_from<'a>(
+    document: RawJson<'a>,
+    outline: Option<&Outline<'a>>,
+    pointers: &[&[String]],
+) -> Vec<Selected<'a>> {
     let mut results = vec![Ok(Target::Absent); pointers.len()];
     let cursors = pointers
         .iter()
@@ -48,7 +64,7 @@ pub(super) fn select_all<'a>(document: RawJson<'a>, pointers: &[&[String]]) -> V
         })
         .collect();
 
-    descend(document, cursors, &mut results);
+    descend(document, outline, cursors, &mut results);
     results
 }
 
@@ -60,8 +76,13 @@ struct Cursor<'p> {
 
 /// Follows `cursors` from `value`, and writes their targets to `results`. A cursor that leads
 /// nowhere keeps the initial result, `Absent`. The recursion is only as deep as the longest
-/// pointer.
-fn descend<'a>(value: RawJson<'a>, cursors: Vec<Cursor<'_>>, results: &mut [Selected<'a>]) {
+/// pointer. An `outline` must be that of `value`.
+fn descend<'a>(
+    value: RawJson<'a>,
+    outline: Option<&Outline<'a>>,
+    cursors: Vec<Cursor<'_>>,
+    results: &mut [Selected<'a>],
+) {
     let mut by_next_segment: BTreeMap<&str, Vec<Cursor<'_>>> = BTreeMap::new();
     for mut cursor in cursors {
         match cursor.segments.split_off_first() {
@@ -74,7 +95,9 @@ fn descend<'a>(value: RawJson<'a>, cursors: Vec<Cursor<'_>>, results: &mut [Sele
     }
 
     let next_segments: Vec<&str> = by_next_segment.keys().copied().collect();
-    let children = if let Some(members) = value.members() {
+    let children = if let Some(members) = outline.and_then(Outline::members) {
+        select_members(members, &next_segments)
+    } else if let Some(members) = value.members() {
         select_members(members, &next_segments)
     } else if let Some(elements) = value.elements() {
         select_elements(elements, &next_segments)
@@ -84,7 +107,7 @@ fn descend<'a>(value: RawJson<'a>, cursors: Vec<Cursor<'_>>, results: &mut [Sele
 
     for (cursors, child) in by_next_segment.into_values().zip(children) {
         match child {
-            Ok(Target::Value(child_value)) => descend(child_value, cursors, results),
+            Ok(Target::Value(child_value)) => descend(child_value, None, cursors, results),
             Ok(Target::Absent | Target::MemberOfArray) | Err(_) => {
                 for cursor in cursors {
                     results[cursor.result_index] = child;

@@ -3,7 +3,7 @@
 //! serde_json's `RawValue` needs the feature `raw_value`, which gives a special meaning to one
 //! member name in every document. `deny.toml` therefore bans that feature.
 
-use std::{borrow::Cow, iter};
+use std::{borrow::Cow, iter, ops::Range};
 
 use serde::de::IgnoredAny;
 
@@ -54,6 +54,44 @@ impl<'a> RawJson<'a> {
     pub(super) fn members(self) -> Option<impl Iterator<Item = (Self, Self)>> {
         let mut children = children(self.0.strip_prefix('{')?);
         Some(iter::from_fn(move || children.next().zip(children.next())))
+    }
+}
+
+/// A valid JSON document, and the members at its top level. Finding a field in it needs no second
+/// pass over the other members.
+pub(crate) struct Outline<'a> {
+    text: &'a str,
+    /// The positions of each name and value. It is empty unless the document is an object.
+    members: Vec<(Range<usize>, Range<usize>)>,
+}
+
+impl<'a> Outline<'a> {
+    /// Starts the outline of `text`. The caller must discard it unless that proves to be valid.
+    pub(crate) fn new(text: &'a str) -> Self {
+        Self {
+            text,
+            members: Vec::new(),
+        }
+    }
+
+    /// Adds a member. Its `name` and `value` may include whitespace around them.
+    pub(crate) fn add_member(&mut self, name: Range<usize>, value: Range<usize>) {
+        self.members.push((name, value));
+    }
+
+    pub(super) fn document(&self) -> RawJson<'a> {
+        RawJson(self.text.trim_ascii())
+    }
+
+    /// Like [`RawJson::members`].
+    pub(super) fn members(&self) -> Option<impl Iterator<Item = (RawJson<'a>, RawJson<'a>)>> {
+        let part = |range: &Range<usize>| RawJson(self.text[range.clone()].trim_ascii());
+        let members = self
+            .members
+            .iter()
+            .map(move |(name, value)| (part(name), part(value)));
+
+        self.document().0.starts_with('{').then_some(members)
     }
 }
 

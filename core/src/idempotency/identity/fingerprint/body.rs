@@ -3,7 +3,7 @@
 //! A label such as `json` or `raw` is hashed before the body, so that bodies in different formats
 //! cannot collide.
 
-use std::ops::Range;
+use std::{borrow::Cow, ops::Range};
 
 use http::HeaderMap;
 
@@ -16,7 +16,8 @@ use super::{
 use crate::idempotency::{
     identity::digest::Digest,
     message::{
-        FieldFormat, Fields, Message, fields::position_in, multipart, request::has_content_encoding,
+        FieldFormat, Fields, Message, Outline, fields::position_in, multipart,
+        request::has_content_encoding,
     },
     policy::{BodyFormat, FingerprintRules},
 };
@@ -28,22 +29,22 @@ const MAX_FORM_FIELDS: usize = 10_000;
 /// Frozen: see `docs/upgrading.md`.
 pub(crate) const MAX_DETECTED_JSON_BYTES: usize = 64 << 10;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum HashedAs {
+pub(super) enum HashedAs<'a> {
     Ignored,
-    Normalized,
+    /// It has an outline if the body was parsed as JSON, with no value omitted.
+    Normalized(Option<Outline<'a>>),
     Raw,
 }
 
 /// The error for a body that cannot be normalized. Nothing was added to the hash.
 struct NotNormalized;
 
-pub(super) fn hash(
+pub(super) fn hash<'a>(
     digest: &mut Digest,
     rules: &FingerprintRules,
-    fields: &Fields<'_>,
+    fields: &Fields<'a>,
     content_type: &ContentType<'_>,
-) -> HashedAs {
+) -> HashedAs<'a> {
     let omitted = Omitted::find(rules, fields);
     for label in &omitted.labels {
         digest.part(label.as_bytes());
@@ -54,21 +55,21 @@ pub(super) fn hash(
         return HashedAs::Ignored;
     }
 
-    if hash_normalized(digest, rules, fields, content_type, &omitted).is_ok() {
-        return HashedAs::Normalized;
+    if let Ok(outline) = hash_normalized(digest, rules, fields, content_type, &omitted) {
+        return HashedAs::Normalized(outline);
     }
 
     hash_raw(digest, fields, content_type, &omitted);
     HashedAs::Raw
 }
 
-fn hash_normalized(
+fn hash_normalized<'a>(
     digest: &mut Digest,
     rules: &FingerprintRules,
-    fields: &Fields<'_>,
+    fields: &Fields<'a>,
     content_type: &ContentType<'_>,
     omitted: &Omitted<'_>,
-) -> Result<(), NotNormalized> {
+) -> Result<Option<Outline<'a>>, NotNormalized> {
     let Message { headers, body, .. } = fields.message;
 
     // A compressed body is not decoded, so it cannot be parsed.
@@ -91,31 +92,38 @@ fn hash_normalized(
             } else {
                 MAX_NORMALIZED_BYTES
             };
-            hash_json(digest, &reduced(limit)?, &rules.ignore)
+            match reduced(limit)? {
+                Cow::Borrowed(body) => hash_json(digest, body, &rules.ignore).map(Some),
+                Cow::Owned(copy) => hash_json(digest, &copy, &rules.ignore).map(|_| None),
+            }
         }
         (BodyFormat::Xml, None | Some(FieldFormat::Xml))
             if !is_too_large_to_normalize(rules, body) =>
         {
-            hash_xml(digest, fields, &rules.ignore, &omitted.ranges)
+            hash_xml(digest, fields, &rules.ignore, &omitted.ranges).map(|()| None)
         }
         (BodyFormat::Form, None | Some(FieldFormat::Form))
             if content_type.may_be_form() && !is_too_large_to_normalize(rules, body) =>
         {
-            hash_form(digest, &reduced(MAX_NORMALIZED_BYTES)?, &rules.ignore)
+            hash_form(digest, &reduced(MAX_NORMALIZED_BYTES)?, &rules.ignore).map(|()| None)
         }
         // JSON has not been detected, so multipart is all that is left for `Auto` to try.
         (BodyFormat::Multipart | BodyFormat::Auto, None | Some(FieldFormat::Form)) => {
-            hash_multipart(digest, body, content_type, &omitted.ranges)
+            hash_multipart(digest, body, content_type, &omitted.ranges).map(|()| None)
         }
         _ => Err(NotNormalized),
     }
 }
 
-fn hash_json(digest: &mut Digest, body: &[u8], ignore: &[String]) -> Result<(), NotNormalized> {
-    let canonical = json::canonical(body, ignore).ok_or(NotNormalized)?;
+fn hash_json<'a>(
+    digest: &mut Digest,
+    body: &'a [u8],
+    ignore: &[String],
+) -> Result<Outline<'a>, NotNormalized> {
+    let parsed = json::parse(body, ignore).ok_or(NotNormalized)?;
 
-    digest.part(b"json").part(&canonical);
-    Ok(())
+    digest.part(b"json").part(&parsed.canonical);
+    Ok(parsed.outline)
 }
 
 fn hash_xml(

@@ -10,7 +10,7 @@ mod ignored;
 use std::{cmp::Ordering, ops::RangeInclusive};
 
 use self::ignored::Ignored;
-use crate::idempotency::message::JsonPointer;
+use crate::idempotency::message::{JsonPointer, Outline};
 
 /// Maximum nesting of arrays and objects, which bounds the recursion.
 /// Frozen: see `docs/upgrading.md`.
@@ -46,19 +46,25 @@ const HIGH_SURROGATES: RangeInclusive<u32> = 0xD800..=0xDBFF;
 /// Frozen: see `docs/upgrading.md`.
 const LOW_SURROGATES: RangeInclusive<u32> = 0xDC00..=0xDFFF;
 
-/// Returns the canonical form of `body`, or `None` if it has none.
+/// What one pass over a body gives.
+pub(super) struct Parsed<'a> {
+    pub(super) canonical: Vec<u8>,
+    pub(super) outline: Outline<'a>,
+}
+
+/// Returns the canonical form and the outline of `body`, or `None` if it has no canonical form.
 ///
 /// Members and array elements at the JSON Pointers in `ignore` are omitted, but must still be valid
 /// JSON. Invalid pointers have no effect. In an array, the segment `*` is each element. A final `*`
 /// turns each into `null`, so the array keeps its length.
 ///
-/// The output is an unambiguous encoding for hashing, not JSON. Each value starts with a tag: a
-/// bracket, [`STRING_TAG`], [`NUMBER_TAG`] or the first letter of a literal. A number ends at the
-/// next tag or closing bracket, so there are no commas or colons. For example,
+/// The canonical form is an unambiguous encoding for hashing, not JSON. Each value starts with a
+/// tag: a bracket, [`STRING_TAG`], [`NUMBER_TAG`] or the first letter of a literal. A number ends
+/// at the next tag or closing bracket, so there are no commas or colons. For example,
 /// `{"b": [1, true], "a": null}` becomes `{"a·n"b·[#1t]}`, where `·` stands for [`STRING_END`].
-pub(super) fn canonical(body: &[u8], ignore: &[String]) -> Option<Vec<u8>> {
+pub(super) fn parse<'a>(body: &'a [u8], ignore: &[String]) -> Option<Parsed<'a>> {
     // The encoding is checked once here, so the rest of the code can work on bytes.
-    str::from_utf8(body).ok()?;
+    let document = str::from_utf8(body).ok()?;
 
     let mut pointers: Vec<JsonPointer> = ignore
         .iter()
@@ -67,7 +73,9 @@ pub(super) fn canonical(body: &[u8], ignore: &[String]) -> Option<Vec<u8>> {
     let ignored = Ignored::at_root(&mut pointers);
 
     let mut reader = Canonicalizer {
+        length: body.len(),
         rest: body,
+        outline: Outline::new(document),
         out: Vec::with_capacity(body.len() + 1),
         depth: 0,
         members: Vec::with_capacity(USUAL_MEMBERS),
@@ -83,13 +91,19 @@ pub(super) fn canonical(body: &[u8], ignore: &[String]) -> Option<Vec<u8>> {
     if ignored.is_some_and(|ignored| ignored.has_value()) {
         reader.out.clear();
     }
-    Some(reader.out)
+    Some(Parsed {
+        canonical: reader.out,
+        outline: reader.outline,
+    })
 }
 
 /// Reads JSON from `rest` and writes its canonical form to `out`. Methods return `None` if there is
 /// no canonical form. They get `ignored` only for a value that a pointer leads to or through.
 struct Canonicalizer<'a> {
+    /// The length of the whole document.
+    length: usize,
     rest: &'a [u8],
+    outline: Outline<'a>,
     out: Vec<u8>,
     /// The number of arrays and objects that are open.
     depth: usize,
@@ -110,6 +124,7 @@ struct Member {
 }
 
 impl Member {
+    #[inline]
     fn compare_names(&self, other: &Self, out: &[u8]) -> Ordering {
         let name = |member: &Self| &out[member.start..member.value_start];
 
@@ -158,9 +173,9 @@ impl Canonicalizer<'_> {
     /// Reads a member's name and value. An ignored member is written too, so that `sort_members`
     /// can detect a repetition before it removes the member.
     fn read_member(&mut self, ignored: Option<&Ignored<'_>>) -> Option<()> {
-        let start = self.out.len();
+        let (start, before_name) = (self.out.len(), self.position());
         self.read_string()?;
-        let value_start = self.out.len();
+        let (value_start, after_name) = (self.out.len(), self.position());
 
         // The name lies between `STRING_TAG` and `STRING_END`. The latter is compared too.
         let terminated_name = self.out.get(start + 1..)?;
@@ -170,7 +185,13 @@ impl Canonicalizer<'_> {
         let ignored_in_member = ignored.and_then(|ignored| ignored.member(name));
 
         self.expect(b':')?;
+        let before_value = self.position();
         self.read_value(ignored_in_member.as_ref())?;
+
+        if self.depth == 1 {
+            self.outline
+                .add_member(before_name..after_name, before_value..self.position());
+        }
 
         self.members.push(Member {
             start,
@@ -245,10 +266,8 @@ impl Canonicalizer<'_> {
         self.expect(b'"')?;
         self.out.push(STRING_TAG);
 
-        let is_special = |&byte: &u8| !IS_PLAIN[usize::from(byte)];
         loop {
-            let plain_length = self.rest.iter().position(is_special)?;
-            let (plain, rest) = self.rest.split_at(plain_length);
+            let (plain, rest) = self.rest.split_at(plain_length(self.rest));
             self.out.extend_from_slice(plain);
             self.rest = rest;
 
@@ -344,6 +363,10 @@ impl Canonicalizer<'_> {
         Some(unit)
     }
 
+    fn position(&self) -> usize {
+        self.length - self.rest.len()
+    }
+
     fn take_byte(&mut self) -> Option<u8> {
         let (&byte, rest) = self.rest.split_first()?;
         self.rest = rest;
@@ -378,13 +401,22 @@ impl Canonicalizer<'_> {
     }
 }
 
+/// Returns the number of bytes before the first quote, backslash or control character.
+fn plain_length(text: &[u8]) -> usize {
+    let mut length = 0;
+    while length < text.len() && IS_PLAIN[usize::from(text[length])] {
+        length += 1;
+    }
+    length
+}
+
 fn is_whitespace(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t' | b'\n' | b'\r')
 }
 
 /// Returns what follows the number at the start of `text` (RFC 8259 §6).
 fn skip_number(text: &[u8]) -> Option<&[u8]> {
-    let unsigned = text.trim_prefix(b"-");
+    let ([b'-', unsigned @ ..] | unsigned) = text;
 
     // No other digit can follow a leading zero.
     let mut rest = match unsigned {

@@ -484,7 +484,7 @@ fn invalid_json_is_compared_raw() {
 
 #[test]
 fn raw_body_cannot_collide_with_canonical_body() {
-    let canonical = super::json::canonical(&request().body, &[]).unwrap();
+    let canonical = super::json::parse(&request().body, &[]).unwrap().canonical;
     let with_canonical_bytes = request().body(canonical);
 
     // The canonical bytes are an internal encoding that is not JSON, so that body is compared raw.

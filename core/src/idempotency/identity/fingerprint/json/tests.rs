@@ -2,7 +2,11 @@
 
 use proptest::prelude::*;
 
-use super::{JsonPointer, canonical};
+use super::{JsonPointer, parse};
+
+fn canonical(body: &[u8], ignore: &[String]) -> Option<Vec<u8>> {
+    parse(body, ignore).map(|parsed| parsed.canonical)
+}
 
 fn canonicalize(body: &str) -> Option<Vec<u8>> {
     canonical(body.as_bytes(), &[])
