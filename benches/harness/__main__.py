@@ -7,6 +7,7 @@ import sys
 
 from . import BenchmarkError
 from .commands import (
+    bodies,
     compare,
     console,
     credentials,
@@ -30,6 +31,7 @@ from .commands import (
 COMMANDS = {
     "compare": compare,
     "sizes": sizes,
+    "bodies": bodies,
     "credentials": credentials,
     "lookups": lookups,
     "routes": routes,

@@ -4,6 +4,7 @@ import enum
 import json
 import tempfile
 import uuid
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -212,3 +213,13 @@ def alternate(cases, load, rounds):
         for label, case in cases.items():
             results[label].append(case.measure(load))
     return results
+
+
+def side_by_side(cases: Sequence[tuple[Load, Server]], rounds: int) -> list[list[Measurement]]:
+    """Warms up, then runs all cases at once in each round, and returns the measurements of each.
+
+    This shows a difference that is smaller than the noise between two runs.
+    """
+    with ThreadPoolExecutor(len(cases)) as pool:
+        results = [list(pool.map(lambda case: case[0].measure(case[1]), cases)) for _ in range(1 + rounds)]
+    return [list(runs) for runs in zip(*results[1:], strict=True)]

@@ -4,15 +4,13 @@ Takes about four minutes.
 """
 
 import argparse
-import json
-from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 from harness.cli import add_rounds
 from harness.client import Request
-from harness.load import Load, Measurement
+from harness.formats import FORMATS, Format
+from harness.load import Load, Measurement, side_by_side
 from harness.report import cpu_ratio, median, table
 from harness.stores import Redis
 from harness.testbed import PLAIN, Testbed
@@ -22,41 +20,15 @@ TOKEN = "r:0123456789abcdef0123456789abcdef"
 SIZES = {"1 KB": 1000, "1 MB": 1_000_000}
 
 
-def ordinary_fields(count: int) -> dict[str, str]:
-    return {f"item{number:05}": "an-ordinary-short-value" for number in range(count)}
+def request_for(body_format: Format, size: int, is_token_in_body: bool) -> Request:
+    fields = body_format.fields(size)
 
-
-@dataclass(frozen=True)
-class Format:
-    content_type: str
-    token_field: str
-    encode: Callable[[dict[str, str]], str]
-
-    def request(self, size: int, is_token_in_body: bool) -> Request:
-        field_size = len(self.encode(ordinary_fields(2))) - len(self.encode(ordinary_fields(1)))
-        fields = ordinary_fields(size // field_size)
-
-        headers = {"Host": "api.test", "Content-Type": self.content_type, "X-User": "alice"}
-        if is_token_in_body:
-            fields["token"] = TOKEN
-        else:
-            headers["X-Token"] = TOKEN
-        return replace(SMALL, headers=headers, body=self.encode(fields))
-
-
-def encode_form(fields: dict[str, str]) -> str:
-    return "&".join(f"{name}={value}" for name, value in fields.items())
-
-
-def encode_xml(fields: dict[str, str]) -> str:
-    return "<order>" + "".join(f"<{name}>{value}</{name}>" for name, value in fields.items()) + "</order>"
-
-
-FORMATS = {
-    "JSON": Format("application/json", "json:/token", json.dumps),
-    "form": Format("application/x-www-form-urlencoded", "form:token", encode_form),
-    "XML": Format("text/xml", "xml:/order/token", encode_xml),
-}
+    headers = {"Host": "api.test", "Content-Type": body_format.content_type, "X-User": "alice"}
+    if is_token_in_body:
+        fields["token"] = TOKEN
+    else:
+        headers["X-Token"] = TOKEN
+    return replace(SMALL, headers=headers, body=body_format.encode(fields))
 
 
 def settings_for(setting: str, field: str | None) -> dict[str, object]:
@@ -103,16 +75,11 @@ def measure(setting: str, body_format: Format, size: int, options: argparse.Name
     """Returns the rounds with the token in a header, and those with it in the body."""
     with ExitStack() as stack:
         cases = []
-        for field in (None, body_format.token_field):
+        for field in (None, body_format.source_prefix + "token"):
             testbed = stack.enter_context(Testbed(options.binary))
             store = Redis(testbed) if options.redis else None
             proxy = testbed.oncegate(store, PLAIN | settings_for(setting, field))
-            request = body_format.request(size, is_token_in_body=field is not None)
+            request = request_for(body_format, size, is_token_in_body=field is not None)
             cases.append((Load(options.seconds, request), proxy))
 
-        # The difference is smaller than the noise between two runs, so both cases run at once.
-        pool = stack.enter_context(ThreadPoolExecutor(len(cases)))
-        rounds = [list(pool.map(lambda case: case[0].measure(case[1]), cases)) for _ in range(1 + options.rounds)]
-
-    # The first round is the warm-up.
-    return [list(runs) for runs in zip(*rounds[1:], strict=True)]
+        return side_by_side(cases, options.rounds)

@@ -1,12 +1,11 @@
 """Compares the CPU of a lookup by POST with that of one by GET. Takes about a minute."""
 
 import argparse
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import replace
 
 from harness.cli import add_rounds
-from harness.load import Load, Measurement
+from harness.load import Load, Measurement, side_by_side
 from harness.report import cpu_ratio, median, table
 from harness.testbed import PLAIN, Testbed
 from harness.upstream import SMALL
@@ -54,9 +53,4 @@ def measure(token_length: int, options: argparse.Namespace) -> list[list[Measure
             proxy = testbed.oncegate(None, PLAIN | settings)
             cases.append((Load(options.seconds, request), proxy))
 
-        # The difference is smaller than the noise between two runs, so both cases run at once.
-        pool = stack.enter_context(ThreadPoolExecutor(len(cases)))
-        rounds = [list(pool.map(lambda case: case[0].measure(case[1]), cases)) for _ in range(1 + options.rounds)]
-
-    # The first round is the warm-up.
-    return [list(runs) for runs in zip(*rounds[1:], strict=True)]
+        return side_by_side(cases, options.rounds)
