@@ -17,7 +17,8 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use oncegate_core::idempotency::{
-    Record, RecordId, RecordSummary, State, StoredBody, StoredRecord, record::codec::DecodeError,
+    Record, RecordId, RecordSummary, State, StoredBody, StoredRecord, Write,
+    record::codec::DecodeError,
 };
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
@@ -147,8 +148,8 @@ impl RowConverter {
     /// Decodes `row`, the result of a first read. Returns `None` if a second read was needed, and
     /// the record changed or expired before it.
     ///
-    /// A large response is loaded only if `needs_response` returns true. That function must not
-    /// depend on the response, which may be missing from the record that it receives.
+    /// If the row is the result of a `refused` write, the record may lack what that write does not
+    /// need.
     ///
     /// # Errors
     /// Returns `NotLoaded`, `Corrupt` or `Indeterminate`. Never returns `Unreachable`, which could
@@ -158,13 +159,17 @@ impl RowConverter {
         backend: &dyn Backend,
         id: &RecordId,
         row: Row,
-        needs_response: impl FnOnce(&Record) -> bool,
+        refused: Option<&Write>,
     ) -> Result<Option<StoredRecord>, StoreError> {
         let idle = row.idle.map_err(StoreError::Corrupt)?;
+        let needs_response =
+            |record: &Record| refused.is_none_or(|write| write.needs_response(record));
+        let needs_references =
+            |record: &Record| refused.is_none_or(|write| write.needs_references(record));
 
         match Contents::of(&row) {
             Contents::Small => {
-                let decoded = self.encoder.decode(id, &row.bytes);
+                let decoded = self.encoder.decode_partly(id, &row.bytes, needs_references);
                 let mut record = decoded.map_err(StoreError::Corrupt)?;
                 if needs_response(&record) {
                     attach_reservation(&mut record, self.budget.reserve())?;
@@ -202,7 +207,7 @@ impl RowConverter {
         id: &RecordId,
         row: Row,
     ) -> Result<Option<StoredRecord>, StoreError> {
-        self.decode(backend, id, row, |_| true).await
+        self.decode(backend, id, row, None).await
     }
 
     /// Reads the rest of a large row to complete `stored`, which was decoded from `head`.

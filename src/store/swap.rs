@@ -233,11 +233,7 @@ impl Store {
             Written::Created => return Ok(SwapResult::created(expect)),
             Written::Changed => return Ok(SwapResult::Applied),
             Written::Conflict(None) => None,
-            Written::Conflict(Some(row)) => {
-                self.rows
-                    .decode(backend, id, row, |current| write.needs_response(current))
-                    .await?
-            }
+            Written::Conflict(Some(row)) => self.rows.decode(backend, id, row, Some(write)).await?,
         };
         // The record did not match. That is a `Conflict`, unless the holder of a claim is repeating
         // a completion that is already stored, which counts as `Applied`.

@@ -85,6 +85,17 @@ impl RecordEncoder {
     /// Fails if the record is malformed, was tampered with, uses an unknown key, or is unencrypted
     /// although encryption is required. Never panics on malformed input.
     pub(crate) fn decode(&self, id: &RecordId, bytes: &Bytes) -> Result<Record, DecodeError> {
+        self.decode_partly(id, bytes, |_| true)
+    }
+
+    /// Like [`decode`](Self::decode), but decrypts the references only if `needs_references`
+    /// returns true.
+    pub(crate) fn decode_partly(
+        &self,
+        id: &RecordId,
+        bytes: &Bytes,
+        needs_references: impl FnOnce(&Record) -> bool,
+    ) -> Result<Record, DecodeError> {
         let mut record = match Encoding::of(bytes) {
             Some(Encoding::Encrypted) => {
                 let plain = self.decrypt_response(id, bytes, Encoding::Plain)?;
@@ -107,7 +118,9 @@ impl RecordEncoder {
             }
         };
 
-        decrypt_references(&self.decryptor, id, &mut record.details);
+        if needs_references(&record) {
+            decrypt_references(&self.decryptor, id, &mut record.details);
+        }
         Ok(record)
     }
 

@@ -184,6 +184,25 @@ impl Write {
         }
     }
 
+    /// Like [`needs_response`](Self::needs_response), for the references, which the store may
+    /// otherwise leave encrypted.
+    pub fn needs_references(&self, current: &Record) -> bool {
+        match self {
+            // A replay reads none. But a record that is written again must have them under the
+            // current key: a cancellation is confirmed, and another operation's may be restored.
+            Self::Claim(claim) => {
+                !current.state.is_completed()
+                    || current.state.is_cancelled()
+                    || claim.other_headers() != current.other_headers()
+            }
+            Self::Renew(_)
+            | Self::Complete(_)
+            | Self::MarkUnknown(_)
+            | Self::Delete
+            | Self::Restore(_) => true,
+        }
+    }
+
     /// Returns whether this write releases a claim, by deleting it or restoring the previous
     /// record.
     pub fn is_release(&self) -> bool {

@@ -84,7 +84,8 @@ pub enum References {
     /// Readable references, at most [`MAX_REFERENCES`].
     Plain(Vec<Reference>),
     /// References encrypted by `store::rows::encoder`. A store returns this variant only if it
-    /// cannot decrypt them.
+    /// cannot decrypt them, or if a refused write does not
+    /// [need them](crate::idempotency::Write::needs_references).
     Encrypted(Vec<u8>),
 }
 

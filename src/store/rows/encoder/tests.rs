@@ -403,3 +403,25 @@ fn undecryptable_references_are_hidden_and_survive_a_rewrite() {
     let read_after_move = owner.decode(&other_id, &moved).unwrap();
     assert!(!has_readable_references(&read_after_move));
 }
+
+/// The tag of the response covers the encrypted references too.
+#[test]
+fn changed_references_are_detected_without_decrypting_them() {
+    let encoder = encoder([Some(secret(1))]);
+    let stored = encoder.encode(&ID, &with_longest_details(State::Completed(response())));
+    let decode = |bytes: Vec<u8>| encoder.decode_partly(&ID, &bytes.into(), |_| false);
+
+    let details = decode(stored.clone()).unwrap().details.unwrap();
+    let References::Encrypted(references) = &details.references else {
+        panic!("the references should stay encrypted");
+    };
+
+    let start = memchr::memmem::find(&stored, references).unwrap();
+    for offset in [0, references.len() / 2, references.len() - 1] {
+        let mut changed = stored.clone();
+        changed[start + offset] ^= 1;
+
+        let expected = DecodeError::DecryptionFailed(secret(1).id());
+        assert_eq!(decode(changed), Err(expected));
+    }
+}

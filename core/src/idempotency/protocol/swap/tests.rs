@@ -386,6 +386,23 @@ fn only_matching_claim_and_late_completion_need_response() {
 }
 
 #[test]
+fn refused_claim_needs_the_references_of_a_record_that_may_be_written_again() {
+    let mut completed = record_of(&complete(OTHER));
+    assert!(!acquire(MINE).needs_references(&completed));
+
+    let cancelled = Record {
+        state: State::Completed(StoredResponse::cancellation()),
+        ..completed.clone()
+    };
+    completed.set_other_headers(samples::other_headers(9), Default::default());
+    let (running, unknown) = (record_of(&acquire(OTHER)), record_of(&mark_unknown(OTHER)));
+
+    for current in [cancelled, completed, running, unknown] {
+        assert!(acquire(MINE).needs_references(&current), "{current:?}");
+    }
+}
+
+#[test]
 fn claims_and_outcomes_need_replication_and_only_claims_start_an_execution() {
     use WriteKind::*;
 
