@@ -659,6 +659,19 @@ impl Reader {
         }
     }
 
+    /// Reads what the header's `phase` lacks of the state: the reason for an unknown outcome.
+    fn state(&mut self, phase: RecordPhase) -> Result<StateKind, DecodeError> {
+        match phase {
+            RecordPhase::Completed => Ok(StateKind::Completed),
+            RecordPhase::Unknown => self.unknown_reason().map(StateKind::Unknown),
+            // `decode_header` returns `Running` for a claim, and never the other three phases.
+            RecordPhase::Absent
+            | RecordPhase::Released
+            | RecordPhase::Running
+            | RecordPhase::LeaseExpired => Ok(StateKind::Claimed),
+        }
+    }
+
     /// Reads whether a response follows. Only an unknown outcome has a flag byte for this, so
     /// nothing is consumed in the other states.
     fn response_follows(&mut self, kind: StateKind) -> Result<bool, DecodeError> {
@@ -782,15 +795,7 @@ fn decode_metadata(id: &RecordId, bytes: &Bytes) -> Result<(Metadata, Reader), D
     let route = reader.route_name()?;
     let details = reader.optional(decode_details)?.map(Arc::new);
 
-    let state = match header.phase {
-        RecordPhase::Completed => StateKind::Completed,
-        RecordPhase::Unknown => StateKind::Unknown(reader.unknown_reason()?),
-        // `decode_header` returns `Running` for a claim, and never the other three phases.
-        RecordPhase::Absent
-        | RecordPhase::Released
-        | RecordPhase::Running
-        | RecordPhase::LeaseExpired => StateKind::Claimed,
-    };
+    let state = reader.state(header.phase)?;
 
     let metadata = Metadata {
         header,
@@ -856,11 +861,20 @@ pub fn decode_without_response(id: &RecordId, prefix: &Bytes) -> Result<Record, 
 /// response.
 ///
 /// # Errors
-/// Fails if the bytes before the response are invalid.
+/// Fails if the bytes before the response are invalid, apart from the contents of the route name
+/// and the request details, which are skipped.
 pub fn response_offset(id: &RecordId, bytes: &Bytes) -> Result<Option<usize>, DecodeError> {
-    let (metadata, mut reader) = decode_metadata(id, bytes)?;
+    let header = decode_header(id, bytes)?;
+    Encoding::of(bytes).ok_or(INVALID_ENCODING)?;
 
-    if !reader.response_follows(metadata.state)? {
+    let mut reader = Reader {
+        rest: bytes.slice(HEADER_LEN..),
+    };
+    let _route = reader.bytes()?;
+    let _details = reader.bytes()?;
+
+    let state = reader.state(header.phase)?;
+    if !reader.response_follows(state)? {
         return Ok(None);
     }
 
