@@ -77,11 +77,16 @@ pub fn single_header(
 
 /// Returns the trimmed, non-empty members of a comma-separated header value (RFC 9110 §5.6.1).
 pub fn list_members(value: &HeaderValue) -> impl Iterator<Item = &[u8]> {
-    value
-        .as_bytes()
-        .split(|byte| *byte == b',')
-        .map(trim_ows)
-        .filter(|member| !member.is_empty())
+    // A token can have thousands of bytes, which `split` would test one by one.
+    let value = value.as_bytes();
+    let ends = memchr::memchr_iter(b',', value).chain([value.len()]);
+
+    let mut start = 0;
+    ends.filter_map(move |end| {
+        let member = trim_ows(&value[start..end]);
+        start = end + 1;
+        (!member.is_empty()).then_some(member)
+    })
 }
 
 /// Returns the members of all lines of the header `name`.
