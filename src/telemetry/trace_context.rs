@@ -22,7 +22,7 @@ pub struct TraceContext {
 
 /// A trace ID. Never all zeros.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
-#[display("{}", hex::encode(_0))]
+#[display("{:032x}", u128::from_be_bytes(*_0))]
 pub struct TraceId(pub [u8; 16]);
 
 impl TraceContext {
