@@ -24,7 +24,7 @@ pub(super) use self::content_type::ContentType;
 pub use self::{body::format_of, content_type::has_json_type};
 use super::{
     digest::Digest,
-    header_names::{Kind, Name, selects_operation},
+    header_names::{Kind, Name, is_common, selects_operation},
     keyring::HashKey,
 };
 use crate::idempotency::{
@@ -217,7 +217,7 @@ pub(crate) fn is_multipart(headers: &HeaderMap) -> bool {
 pub(crate) fn overriding_methods(headers: &HeaderMap) -> impl Iterator<Item = Method> + '_ {
     headers
         .keys()
-        .filter(|name| Name::new(name).is(Kind::MethodOverride))
+        .filter(|name| !is_common(name.as_str()) && Name::new(name).is(Kind::MethodOverride))
         .flat_map(|name| headers.get_all(name))
         .flat_map(|value| value.as_bytes().split(|&byte| byte == b','))
         .map(|element| element.trim_ascii().to_ascii_uppercase())

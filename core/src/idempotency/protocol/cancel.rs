@@ -89,9 +89,8 @@ impl CancelHeader {
     pub fn take(headers: &mut HeaderMap, key_headers: &[HeaderName]) -> Self {
         let is_cancel_header = |name: &HeaderName| is_same_name(name.as_str(), CANCEL_HEADER);
         if !headers.keys().any(is_cancel_header) {
-            let has_suffix = headers
-                .iter()
-                .any(|(name, value)| without_suffix(value).is_some() && key_headers.contains(name));
+            let mut keys = key_headers.iter().flat_map(|name| headers.get_all(name));
+            let has_suffix = keys.any(|key| without_suffix(key).is_some());
             return if has_suffix {
                 Self::Missing
             } else {
