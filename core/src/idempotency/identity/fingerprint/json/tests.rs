@@ -3,6 +3,7 @@
 use proptest::prelude::*;
 
 use super::{JsonPointer, parse};
+use crate::idempotency::{FieldSource, Fields, Message};
 
 fn canonical(body: &[u8], ignore: &[String]) -> Option<Vec<u8>> {
     parse(body, ignore).map(|parsed| parsed.canonical)
@@ -64,6 +65,15 @@ fn member_order_is_ignored() {
         r#"[{"b":2,"a":{"y":[],"x":1}}]"#,
     );
     assert_different(r#"{"a":1,"b":2}"#, r#"{"a":2,"b":1}"#);
+}
+
+#[test]
+fn names_are_sorted_by_all_their_bytes() {
+    let body = r#"{"a":1,"abcde":2,"a\u0000":3,"abcd":4,"abcdd":5,"abc":6}"#;
+    let expected = b"{\"a\0\xFF#3\"abcdd\xFF#5\"abcde\xFF#2\"abcd\xFF#4\"abc\xFF#6\"a\xFF#1}";
+    assert_eq!(canonicalize(body).unwrap(), expected);
+
+    assert_no_canonical_form(r#"{"abcde":1,"abcdf":2,"abcde":3}"#);
 }
 
 #[test]
@@ -631,6 +641,31 @@ proptest! {
         let expected = canonicalize(&one);
         prop_assert!(expected.is_some(), "{}", one);
         prop_assert_eq!(expected, canonicalize(&other), "{} and {}", one, other);
+    }
+
+    #[test]
+    fn outline_changes_no_field(
+        members in prop::collection::btree_map("[ab0]{0,2}", any_value(), 0..5),
+        choices in "\\PC{1,40}",
+        pointers in prop::collection::vec("(/[ab0]{0,2}){0,2}", 1..6),
+    ) {
+        let body = printed(&Value::Object(members.into_iter().collect()), choices.as_bytes());
+        let message = Message {
+            headers: &http::HeaderMap::new(),
+            query: "",
+            body: body.as_bytes(),
+        };
+        let to_field = |text: &String| FieldSource::Json(JsonPointer::parse(text).unwrap());
+        let fields = Vec::from_iter(pointers.iter().map(to_field));
+
+        // A member that the fingerprint ignores can still be a field.
+        let outline = parse(message.body, &pointers[1..]).unwrap().outline;
+        let with_outline = Fields::read_with_outline(&message, &fields, Some(&outline));
+        let without = Fields::read(&message, &fields);
+
+        for field in &fields {
+            prop_assert_eq!(with_outline.get(field), without.get(field), "{}", body);
+        }
     }
 
     #[test]
