@@ -219,7 +219,7 @@ impl Endpoint {
         if uses_http2 {
             self.prefers_http1.store(false, Relaxed);
             let scheme = if self.is_encrypted() { "https" } else { "http" };
-            let connection = Http2Connection::handshake(dialed.socket, scheme).await?;
+            let connection = Box::pin(Http2Connection::handshake(dialed.socket, scheme)).await?;
             let stream = self.http2_pool(purpose).add_and_reserve(connection);
             return Ok(ConnectionKind::Http2(stream));
         }

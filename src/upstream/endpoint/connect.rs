@@ -59,7 +59,8 @@ impl Transport {
     ) -> Result<Dialed, ConnectError> {
         match (self, &endpoint.target) {
             (Self::Tcp(stream), Target::Tls { host, .. }) => {
-                start_tls(stream, host, endpoint.tls.as_ref(), alpn).await
+                // Without the box, a connection without TLS would move this large future too.
+                Box::pin(start_tls(stream, host, endpoint.tls.as_ref(), alpn)).await
             }
             (Self::Tcp(stream), Target::Tcp { .. } | Target::Unix(_)) => {
                 Ok(Dialed::without_tls(stream))
