@@ -182,11 +182,13 @@ fn detach_headers(headers: &mut HeaderList) {
 pub fn replayable_headers(headers: &HeaderMap, rules: &ReplayRules) -> HeaderList {
     let keeps_date = keeps_signed_date(headers.keys(), rules);
 
-    headers
-        .iter()
-        .filter(|(name, _)| is_replayable(name, rules) || (keeps_date && *name == DATE))
-        .map(|(name, value)| (name.clone(), value.clone()))
-        .collect()
+    let mut stored = HeaderList::with_capacity(headers.len());
+    for (name, value) in headers {
+        if is_replayable(name, rules) || (keeps_date && name == DATE) {
+            stored.push((name.clone(), value.clone()));
+        }
+    }
+    stored
 }
 
 /// Returns whether a response with these header `names` keeps its `Date` in a replay because it is

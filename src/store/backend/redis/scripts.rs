@@ -24,7 +24,7 @@ static SWAP: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("scrip
 /// The initial capacity of a command's buffers, in arguments and in bytes. It suffices to write a
 /// typical completed record without reallocating.
 const RESERVED_ARGUMENTS: usize = 12;
-const RESERVED_BYTES: usize = 1 << 10;
+const RESERVED_BYTES: usize = 4 << 10;
 
 pub(super) struct Script {
     text: &'static str,
