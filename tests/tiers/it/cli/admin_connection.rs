@@ -176,7 +176,8 @@ fn interrupted_command_has_printed_each_finished_row() {
     let child = fixture.command().spawn().unwrap();
     fixture.relay.wait_held();
 
-    kill_process(Pid::from_child(&child), Signal::INT).unwrap();
+    // A shell makes its background jobs ignore SIGINT, and the command would inherit that.
+    kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
 
     let output = child.wait_with_output().unwrap();
     let printed = String::from_utf8(output.stdout).unwrap();
