@@ -34,10 +34,10 @@ use crate::{
 
 const UNEXPECTED_RESPONSE: &str = "unexpected response; is this the oncegate admin API?";
 
-/// A page of 500 records is at most about 4 MiB. The timeout allows for a slow store.
+/// The report has about 1 KiB for each route. The timeout allows for a slow store.
 const LIMITS: Limits = Limits {
     timeout: Duration::from_secs(10),
-    max_body_bytes: 8 << 20,
+    max_body_bytes: 128 << 20,
 };
 
 /// Half of the time after which the admin API closes an idle connection, so that no request is on

@@ -13,6 +13,7 @@ use crate::support::{
     fault_relay::FaultRelay,
     keys::{expect_failure, expect_summary, records},
     proxy::{ADMIN_TOKEN, CliOutput, Proxy, binary, run_command, without_settings},
+    report,
     scripts::execute_and_disconnect,
     upstream::{Script, Upstream},
 };
@@ -218,4 +219,23 @@ fn post_takes_a_new_connection_if_the_last_was_closed_while_the_command_printed(
     assert!(child.wait().unwrap().success());
     assert!(printed.contains("would purge 0 of 2 records"));
     assert_eq!(instance.requests().len(), 3);
+}
+
+/// A debug build starts too slowly with 10,000 routes, so a server pads a real report to that size.
+#[test]
+fn report_of_thousands_of_routes_is_read() {
+    let upstream = Upstream::payments();
+    let mut report = report::fetch(&Proxy::builder(&upstream).start());
+    report["padding"] = "x".repeat(10 << 20).into();
+    let instance = Upstream::start(Script::on_request(move |exchange| {
+        exchange.respond(200, &[], report.to_string().as_bytes());
+    }));
+
+    let mut command = Command::new(binary());
+    without_settings(&mut command).args(["report", "--token=any"]);
+    let admin = format!("--admin={}", instance.address());
+    let output = command.arg(admin).output().unwrap();
+
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(instance.requests().len(), 1);
 }
