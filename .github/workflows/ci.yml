@@ -30,9 +30,7 @@ jobs:
         part: ${{ fromJSON(needs.parts.outputs.list) }}
     runs-on: ubuntu-24.04
     timeout-minutes: 90
-    # The docker tier needs a binary linked against Debian 12's glibc, and privileges to start its own Docker engine.
-    # The packages tier needs them for its containers.
-    # The engine's data is under /tmp, which must be a volume because overlayfs cannot be nested.
+    # The system tier needs privileges for its mounts and namespaces.
     container:
       image: rust:1.100-bookworm
       options: --privileged --init --cgroupns=host
@@ -65,8 +63,8 @@ jobs:
             "https://github.com/rhysd/actionlint/releases/download/v$VERSION/actionlint_${VERSION}_linux_amd64.tar.gz"
           echo "$SHA256  $archive" | sha256sum --check
           tar -xzf "$archive" -C /usr/local/bin actionlint
-      - name: Install micromamba, which installs Compose, nginx and Redis
-        if: matrix.part == 'docker' || matrix.part == 'system'
+      - name: Install micromamba, which installs Redis
+        if: matrix.part == 'system'
         uses: mamba-org/setup-micromamba@f457c30a868e4760d3a6fcea5f25dc655b8edf39 # v3.2.1
         with:
           init-shell: none

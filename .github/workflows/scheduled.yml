@@ -20,13 +20,18 @@ jobs:
           - benches/count
           - tests/run --install apps
           - tests/run --install soak && tests/tiers/soak/run
+          - tests/run --install docker
           - tests/run --install docker --full
           - tests/run --install docker --proxies
+          - tests/run --install packages
           # A flaky test may fail only once in many runs.
           - for round in $(seq 20); do echo "round $round"; tests/run --install default || exit; done
     runs-on: ubuntu-24.04
     timeout-minutes: 120
-    # The apps tier uses Debian 12's Redmine, Rails and Laravel packages. See ci.yml for the options, and for Git.
+    # The apps tier uses Debian 12's Redmine, Rails and Laravel packages.
+    # The docker tier needs a binary linked against Debian 12's glibc, and privileges to start its own Docker engine.
+    # The packages tier needs them for its containers.
+    # The engine's data is under /tmp, which must be a volume because overlayfs cannot be nested.
     container:
       image: rust:1.100-bookworm
       options: --privileged --init --cgroupns=host
@@ -34,6 +39,7 @@ jobs:
         - /tmp
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+      # See ci.yml.
       - name: Let Git use the workspace
         run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
       - uses: Swatinem/rust-cache@d1527c8f67ef9af357290475d4af4b0fab8f12e0 # v2.9.3
