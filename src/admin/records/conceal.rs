@@ -39,7 +39,7 @@ impl Concealer {
         if let Some(details) = details
             && let References::Plain(references) = &mut Arc::make_mut(details).references
         {
-            for reference in references {
+            for reference in Arc::make_mut(references) {
                 reference.value = self.shown(&reference.value);
             }
         }

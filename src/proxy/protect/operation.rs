@@ -187,7 +187,7 @@ fn collect_details(
         method,
         request_id: access.request_id().map(str::to_owned),
         trace_id: access.trace_id().map(|id| id.0),
-        references: References::Plain(references),
+        references: References::Plain(references.into()),
         stamp,
         ..RequestDetails::default()
     })

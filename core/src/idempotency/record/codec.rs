@@ -946,7 +946,7 @@ fn decode_details(bytes: Bytes) -> Result<RequestDetails, DecodeError> {
 ///
 /// # Errors
 /// Fails if a reference is truncated or not UTF-8, or if there are more than [`MAX_REFERENCES`].
-pub fn decode_references(bytes: Bytes) -> Result<Vec<Reference>, DecodeError> {
+pub fn decode_references(bytes: Bytes) -> Result<Arc<[Reference]>, DecodeError> {
     let mut reader = Reader { rest: bytes };
 
     let mut references = Vec::new();
@@ -959,7 +959,7 @@ pub fn decode_references(bytes: Bytes) -> Result<Vec<Reference>, DecodeError> {
         let value = decode_text(reader.bytes()?)?;
         references.push(Reference { source, value });
     }
-    Ok(references)
+    Ok(references.into())
 }
 
 fn decode_stamp(bytes: Bytes) -> Result<Stamp, DecodeError> {

@@ -81,8 +81,9 @@ pub struct AttemptSender {
 /// The references of one record.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum References {
-    /// Readable references, at most [`MAX_REFERENCES`].
-    Plain(Vec<Reference>),
+    /// Readable references, at most [`MAX_REFERENCES`]. They are shared, because each write copies
+    /// the details.
+    Plain(Arc<[Reference]>),
     /// References encrypted by `store::rows::encoder`. A store returns this variant only if it
     /// cannot decrypt them, or if a refused write does not
     /// [need them](crate::idempotency::Write::needs_references).
@@ -176,7 +177,7 @@ impl References {
         }
 
         merged.truncate(MAX_REFERENCES);
-        Self::Plain(merged)
+        Self::Plain(merged.into())
     }
 
     /// Returns the references, or an empty slice if they are encrypted.
@@ -190,6 +191,6 @@ impl References {
 
 impl Default for References {
     fn default() -> Self {
-        Self::Plain(Vec::new())
+        Self::Plain(Arc::default())
     }
 }

@@ -311,7 +311,7 @@ fn with_longest_details(state: State) -> Record {
         method: Some(Method::from_bytes(&[b'M'; 64]).unwrap()),
         request_id: Some("i".repeat(128)),
         trace_id: Some([7; 16]),
-        references: References::Plain(vec![reference; MAX_REFERENCES]),
+        references: References::Plain(vec![reference; MAX_REFERENCES].into()),
         stamp: Some(Stamp {
             uuid: [1; 16],
             field_hash: [2; 4],

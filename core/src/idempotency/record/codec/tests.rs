@@ -215,10 +215,10 @@ fn format_of_request_details_is_stable() {
         method: Some(Method::POST),
         request_id: Some("r".to_owned()),
         trace_id: Some(*b"0123456789abcdef"),
-        references: References::Plain(vec![Reference {
+        references: References::Plain(Arc::new([Reference {
             source: "key".to_owned(),
             value: "k".to_owned(),
-        }]),
+        }])),
         stamp: Some(Stamp {
             uuid: *b"ABCDEFGHIJKLMNOP",
             field_hash: *b"hash",
@@ -621,7 +621,7 @@ fn any_references() -> impl Strategy<Value = References> {
     let reference = (".{0,8}", ".{0,8}").prop_map(|(source, value)| Reference { source, value });
 
     prop_oneof![
-        vec(reference, 0..3).prop_map(References::Plain),
+        vec(reference, 0..3).prop_map(|list| References::Plain(list.into())),
         vec(any::<u8>(), 0..60).prop_map(References::Encrypted),
     ]
 }
