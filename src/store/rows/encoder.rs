@@ -305,7 +305,7 @@ fn decrypt_references(
         return;
     }
 
-    if let Ok(references) = decode_references(plain.into()) {
+    if let Ok(references) = decode_references(&plain) {
         Arc::make_mut(details).references = References::Plain(references);
     }
 }

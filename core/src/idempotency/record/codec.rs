@@ -509,11 +509,11 @@ fn decode_duration(millis: u64) -> Result<Duration, DecodeError> {
 }
 
 /// A bounds-checked cursor over the remaining bytes.
-struct Reader {
-    rest: Bytes,
+struct Reader<'a> {
+    rest: &'a [u8],
 }
 
-impl Reader {
+impl<'a> Reader<'a> {
     fn byte(&mut self) -> Result<u8, DecodeError> {
         let [byte] = self.array()?;
         Ok(byte)
@@ -551,18 +551,15 @@ impl Reader {
         Err(INVALID_LENGTH)
     }
 
-    fn bytes(&mut self) -> Result<Bytes, DecodeError> {
+    fn bytes(&mut self) -> Result<&'a [u8], DecodeError> {
         let length = self.length()?;
-        if length > self.rest.len() {
-            return Err(TRUNCATED);
-        }
-        Ok(self.rest.split_to(length))
+        self.rest.split_off(..length).ok_or(TRUNCATED)
     }
 
     /// Reads [`bytes`](Self::bytes) and decodes them. An empty value stands for `None`.
     fn optional<T>(
         &mut self,
-        decode: impl FnOnce(Bytes) -> Result<T, DecodeError>,
+        decode: impl FnOnce(&[u8]) -> Result<T, DecodeError>,
     ) -> Result<Option<T>, DecodeError> {
         let bytes = self.bytes()?;
         if bytes.is_empty() {
@@ -572,8 +569,7 @@ impl Reader {
     }
 
     fn route_name(&mut self) -> Result<RouteName, DecodeError> {
-        let bytes = self.bytes()?;
-        match str::from_utf8(&bytes) {
+        match str::from_utf8(self.bytes()?) {
             Ok(name) => Ok(RouteName::from(name)),
             Err(_) => Err(DecodeError::Corrupt("route name is not UTF-8")),
         }
@@ -686,13 +682,14 @@ impl Reader {
         }
     }
 
-    fn response(&mut self) -> Result<StoredResponse, DecodeError> {
+    /// The response shares memory with `record`, of which this reader must read a part.
+    fn response(&mut self, record: &Bytes) -> Result<StoredResponse, DecodeError> {
         let status = self.status()?;
-        let headers = self.http_headers()?;
+        let headers = self.http_headers(record)?;
         let body = match self.byte()? {
             BODY_FULL => StoredBody::Full {
-                bytes: self.bytes()?,
-                trailers: self.http_headers()?,
+                bytes: record.slice_ref(self.bytes()?),
+                trailers: self.http_headers(record)?,
             },
             BODY_TOO_LARGE => StoredBody::NotStored(NotStored::TooLarge),
             BODY_STREAMED => StoredBody::NotStored(NotStored::Streamed),
@@ -708,7 +705,7 @@ impl Reader {
         })
     }
 
-    fn http_headers(&mut self) -> Result<HeaderList, DecodeError> {
+    fn http_headers(&mut self, record: &Bytes) -> Result<HeaderList, DecodeError> {
         /// The size of two length prefixes and a name of one byte.
         const MIN_HEADER_LEN: usize = 3;
 
@@ -723,21 +720,20 @@ impl Reader {
 
         let mut headers = Vec::with_capacity(count);
         for _ in 0..count {
-            headers.push(self.http_header()?);
+            headers.push(self.http_header(record)?);
         }
         Ok(headers)
     }
 
     /// Reads one HTTP header or trailer. It is validated like network input, so that an attacker
     /// with write access to the store cannot inject a line break into a replay.
-    fn http_header(&mut self) -> Result<(HeaderName, HeaderValue), DecodeError> {
+    fn http_header(&mut self, record: &Bytes) -> Result<(HeaderName, HeaderValue), DecodeError> {
         const INVALID_NAME: DecodeError = DecodeError::Corrupt("invalid header name");
         const INVALID_VALUE: DecodeError = DecodeError::Corrupt("invalid header value");
 
-        let name = self.bytes()?;
-        let name = HeaderName::from_lowercase(&name).map_err(|_| INVALID_NAME)?;
+        let name = HeaderName::from_lowercase(self.bytes()?).map_err(|_| INVALID_NAME)?;
 
-        let value = self.bytes()?;
+        let value = record.slice_ref(self.bytes()?);
         let value = HeaderValue::from_maybe_shared(value).map_err(|_| INVALID_VALUE)?;
         Ok((name, value))
     }
@@ -776,13 +772,16 @@ impl Metadata {
 }
 
 /// Decodes the metadata, and returns a reader for the bytes after it.
-fn decode_metadata(id: &RecordId, bytes: &Bytes) -> Result<(Metadata, Reader), DecodeError> {
+fn decode_metadata<'a>(
+    id: &RecordId,
+    bytes: &'a [u8],
+) -> Result<(Metadata, Reader<'a>), DecodeError> {
     let header = decode_header(id, bytes)?;
 
     // `Header` holds only the fields that a backend needs, which precede the fingerprint. The rest
-    // of the 123 bytes is read here. `decode_header` has checked the length, so `slice` is safe.
+    // of the 123 bytes is read here. `decode_header` has checked the length, so this cannot panic.
     let mut reader = Reader {
-        rest: bytes.slice(FINGERPRINT_OFFSET..),
+        rest: &bytes[FINGERPRINT_OFFSET..],
     };
     let fingerprint = Fingerprint(reader.array()?);
     let caller = CallerTag(reader.array()?);
@@ -824,7 +823,7 @@ pub fn decode(id: &RecordId, bytes: &Bytes) -> Result<Record, DecodeError> {
     }
 
     let response = if reader.response_follows(metadata.state)? {
-        Some(reader.response()?)
+        Some(reader.response(bytes)?)
     } else {
         None
     };
@@ -868,7 +867,7 @@ pub fn response_offset(id: &RecordId, bytes: &Bytes) -> Result<Option<usize>, De
     Encoding::of(bytes).ok_or(INVALID_ENCODING)?;
 
     let mut reader = Reader {
-        rest: bytes.slice(HEADER_LEN..),
+        rest: &bytes[HEADER_LEN..],
     };
     let _route = reader.bytes()?;
     let _details = reader.bytes()?;
@@ -908,7 +907,7 @@ pub fn decode_summary(
     })
 }
 
-fn decode_details(bytes: Bytes) -> Result<RequestDetails, DecodeError> {
+fn decode_details(bytes: &[u8]) -> Result<RequestDetails, DecodeError> {
     let mut reader = Reader { rest: bytes };
     let method = reader.optional(decode_method)?;
     let request_id = reader.optional(decode_text)?;
@@ -946,7 +945,7 @@ fn decode_details(bytes: Bytes) -> Result<RequestDetails, DecodeError> {
 ///
 /// # Errors
 /// Fails if a reference is truncated or not UTF-8, or if there are more than [`MAX_REFERENCES`].
-pub fn decode_references(bytes: Bytes) -> Result<Arc<[Reference]>, DecodeError> {
+pub fn decode_references(bytes: &[u8]) -> Result<Arc<[Reference]>, DecodeError> {
     let mut reader = Reader { rest: bytes };
 
     let mut references = Vec::new();
@@ -962,7 +961,7 @@ pub fn decode_references(bytes: Bytes) -> Result<Arc<[Reference]>, DecodeError> 
     Ok(references.into())
 }
 
-fn decode_stamp(bytes: Bytes) -> Result<Stamp, DecodeError> {
+fn decode_stamp(bytes: &[u8]) -> Result<Stamp, DecodeError> {
     let (uuid, field_hash) = bytes.split_first_chunk().ok_or(INVALID_DETAILS)?;
     let field_hash = field_hash.try_into().map_err(|_| INVALID_DETAILS)?;
     Ok(Stamp {
@@ -971,16 +970,16 @@ fn decode_stamp(bytes: Bytes) -> Result<Stamp, DecodeError> {
     })
 }
 
-fn decode_method(bytes: Bytes) -> Result<Method, DecodeError> {
-    Method::from_bytes(&bytes).map_err(|_| INVALID_DETAILS)
+fn decode_method(bytes: &[u8]) -> Result<Method, DecodeError> {
+    Method::from_bytes(bytes).map_err(|_| INVALID_DETAILS)
 }
 
-fn decode_text(bytes: Bytes) -> Result<String, DecodeError> {
+fn decode_text(bytes: &[u8]) -> Result<String, DecodeError> {
     String::from_utf8(bytes.to_vec()).map_err(|_| INVALID_DETAILS)
 }
 
-fn decode_array<const N: usize>(bytes: Bytes) -> Result<[u8; N], DecodeError> {
-    bytes[..].try_into().map_err(|_| INVALID_DETAILS)
+fn decode_array<const N: usize>(bytes: &[u8]) -> Result<[u8; N], DecodeError> {
+    bytes.try_into().map_err(|_| INVALID_DETAILS)
 }
 
 #[cfg(test)]
