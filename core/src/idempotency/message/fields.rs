@@ -313,11 +313,11 @@ impl<'a> Fields<'a> {
                 .collect())
         });
         in_json.read_body(message, |body, pointers| {
-            let targets = match outline {
-                Some(outline) => json::select_in_outline(outline, pointers),
-                None => json::select_all(body.json()?, pointers),
+            let document = match outline {
+                Some(outline) => outline.document(),
+                None => body.json()?,
             };
-            Ok(targets
+            Ok(json::select_all(document, outline, pointers)
                 .into_iter()
                 .map(|target| Reading::from_json(target, message.body))
                 .collect())

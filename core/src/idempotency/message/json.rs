@@ -36,20 +36,8 @@ impl<'a> From<Option<RawJson<'a>>> for Target<'a> {
 type Selected<'a> = Result<Target<'a>, ExtractError>;
 
 /// Returns the target of each of `pointers`, which are lists of unescaped segments. A result does
-/// not depend on the other pointers.
-pub(super) fn select_all<'a>(document: RawJson<'a>, pointers: &[&[String]]) -> Vec<Selected<'a>> {
-    select_from(document, None, pointers)
-}
-
-/// Like [`select_all`], for a document that has been parsed already.
-pub(super) fn select_in_outline<'a>(
-    outline: &Outline<'a>,
-    pointers: &[&[String]],
-) -> Vec<Selected<'a>> {
-    select_from(outline.document(), Some(outline), pointers)
-}
-
-fn select_from<'a>(
+/// not depend on the other pointers. An `outline` must be that of `document`.
+pub(super) fn select_all<'a>(
     document: RawJson<'a>,
     outline: Option<&Outline<'a>>,
     pointers: &[&[String]],
@@ -195,7 +183,7 @@ mod tests {
 
     #[test]
     fn empty_pointer_selects_the_whole_document() {
-        let selected = select_all(RawJson::parse(" [1] ").unwrap(), &[&[]]);
+        let selected = select_all(RawJson::parse(" [1] ").unwrap(), None, &[&[]]);
 
         assert_eq!(selected[0].unwrap().value().unwrap().text(), "[1]");
     }

@@ -50,7 +50,7 @@ impl JsonPointer {
     /// Fails if a member on the way is repeated, or could be confused with one whose name cannot be
     /// decoded.
     pub fn select<'a>(&self, document: RawJson<'a>) -> Result<Option<RawJson<'a>>, ExtractError> {
-        let target = json::select_all(document, &[self.segments()])
+        let target = json::select_all(document, None, &[self.segments()])
             .pop()
             .transpose()?;
         Ok(target.and_then(json::Target::value))
@@ -75,7 +75,7 @@ impl JsonPointer {
         let prefixes: Vec<_> = (0..=self.segments.len())
             .map(|length| &self.segments[..length])
             .collect();
-        json::select_all(document, &prefixes)
+        json::select_all(document, None, &prefixes)
             .into_iter()
             .filter_map(|target| target.ok()?.value())
             .any(|value| value.text() == "null")
