@@ -67,8 +67,7 @@ impl Fingerprint {
     /// - is expected to be a form, but has another content type or over 10,000 fields;
     /// - is JSON, XML or a form of over 1 MiB, or JSON of over 64 KiB if `rules.body` is `Auto`.
     pub fn compute(rules: &FingerprintRules, head: &RequestHead<'_>, body: &[u8]) -> Self {
-        let mut needed = Self::fields(rules, body);
-        needed.extend(rules.credentials.iter().map(|field| field.source().clone()));
+        let needed = Self::fields_and_credentials(rules, body);
         let fields = Fields::read(&Message::request(head, body), &needed);
         Self::from_fields(rules, head, &fields)
     }
@@ -84,7 +83,7 @@ impl Fingerprint {
         let message = Message::request(head, body);
 
         // The fields must come first if the hash omits some, or reuses their decoded XML.
-        if rules.echo.is_some() || !rules.credentials.is_empty() || rules.body == BodyFormat::Xml {
+        if !Self::fields_and_credentials(rules, body).is_empty() || rules.body == BodyFormat::Xml {
             let fields = Fields::read(&message, needed);
             return (Self::from_fields(rules, head, &fields), fields);
         }
@@ -105,6 +104,12 @@ impl Fingerprint {
         if rules.body == BodyFormat::Xml && !body::is_too_large_to_normalize(rules, body) {
             fields.extend(xml::ignored_fields(&rules.ignore));
         }
+        fields
+    }
+
+    fn fields_and_credentials(rules: &FingerprintRules, body: &[u8]) -> Vec<FieldSource> {
+        let mut fields = Self::fields(rules, body);
+        fields.extend(rules.credentials.iter().map(|field| field.source().clone()));
         fields
     }
 
