@@ -68,9 +68,11 @@ pub(crate) struct Outline<'a> {
 impl<'a> Outline<'a> {
     /// Starts the outline of `text`. The caller must discard it unless that proves to be valid.
     pub(crate) fn new(text: &'a str) -> Self {
+        const USUAL_MEMBERS: usize = 16;
+
         Self {
             text,
-            members: Vec::new(),
+            members: Vec::with_capacity(USUAL_MEMBERS),
         }
     }
 

@@ -121,6 +121,11 @@ pub fn has_json_type(headers: &HeaderMap) -> bool {
         return false;
     };
 
+    // The usual value needs no copy.
+    if value == "application/json" {
+        return true;
+    }
+
     let lowercase = without_parameters(value.as_bytes()).to_ascii_lowercase();
     let has_suffix = lowercase.starts_with(b"application/") && lowercase.ends_with(b"+json");
     has_suffix || lowercase == b"application/json" || lowercase == b"text/json"

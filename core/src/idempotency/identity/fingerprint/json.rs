@@ -76,10 +76,10 @@ pub(super) fn parse<'a>(body: &'a [u8], ignore: &[String]) -> Option<Parsed<'a>>
         length: body.len(),
         rest: body,
         outline: Outline::new(document),
-        out: Vec::with_capacity(body.len() + 1),
+        // Sorting appends a copy of an object.
+        out: Vec::with_capacity(2 * body.len()),
         depth: 0,
         members: Vec::with_capacity(USUAL_MEMBERS),
-        sorted: Vec::new(),
     };
     reader.read_value(ignored.as_ref())?;
     reader.skip_whitespace();
@@ -109,8 +109,6 @@ struct Canonicalizer<'a> {
     depth: usize,
     /// The members so far of each object that is open.
     members: Vec<Member>,
-    /// The buffer in which every object is sorted. It is empty at other times.
-    sorted: Vec<u8>,
 }
 
 /// The offsets of an object member in the output.
@@ -222,13 +220,11 @@ impl Canonicalizer<'_> {
             return None;
         }
 
-        self.sorted.reserve(out.len() - start);
+        let unsorted = start..self.out.len();
         for member in members.iter().filter(|member| !member.is_ignored) {
-            self.sorted
-                .extend_from_slice(out.get(member.start..member.end)?);
+            self.out.extend_from_within(member.start..member.end);
         }
-        self.out.truncate(start);
-        self.out.append(&mut self.sorted);
+        self.out.drain(unsorted);
         Some(())
     }
 
