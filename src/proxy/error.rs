@@ -297,7 +297,7 @@ impl RequestContext {
     /// Serializes `problem` for this request's client and route.
     pub(super) fn problem_response(&self, problem: Problem) -> Response<Body> {
         let error_json = self.route().policy.error_json.as_deref();
-        problem.into_response(self.problem_format, error_json, &self.config.settings)
+        problem.into_response(self.problem_format(), error_json, &self.config.settings)
     }
 
     pub(super) fn problem_reply(

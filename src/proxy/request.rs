@@ -48,8 +48,8 @@ pub(crate) struct RequestContext {
     pub(super) inbound: Arc<InboundHead>,
     /// The request's `Idempotency-Cancel` header, which has been removed from `inbound`.
     pub(super) cancel: CancelHeader,
-    /// This is chosen in advance, because [`Self::take_outbound_head`] takes the headers.
-    pub(super) problem_format: ProblemFormat,
+    /// The format of a problem, once [`Self::take_outbound_head`] has taken the headers.
+    pub(super) kept_problem_format: Option<ProblemFormat>,
     /// Where the request, or a check of its credentials, was last sent.
     pub(super) last_address: LastAddress,
 }
@@ -110,12 +110,12 @@ impl RequestContext {
         });
 
         Self {
-            problem_format: ProblemFormat::for_request(&inbound.parts.headers),
             proxy,
             config,
             client,
             inbound,
             cancel,
+            kept_problem_format: None,
             last_address: LastAddress::default(),
         }
     }
@@ -128,6 +128,11 @@ impl RequestContext {
     pub(super) fn route(&self) -> &Arc<Route> {
         let route = self.inbound.route.get();
         route.unwrap_or(&self.config.routes.defaults)
+    }
+
+    pub(super) fn problem_format(&self) -> ProblemFormat {
+        self.kept_problem_format
+            .unwrap_or_else(|| ProblemFormat::for_request(&self.inbound.parts.headers))
     }
 
     /// Makes a streaming response body fail when the client disconnects, which also drops the
@@ -157,6 +162,8 @@ impl RequestContext {
         let Some(inbound) = Arc::get_mut(&mut self.inbound) else {
             return self.outbound_head(kind);
         };
+
+        self.kept_problem_format = Some(ProblemFormat::for_request(&inbound.parts.headers));
 
         let (mut empty, ()) = Request::new(()).into_parts();
         empty.version = inbound.parts.version;

@@ -39,8 +39,12 @@ struct Document<'a> {
 
 impl Document<'_> {
     fn to_json(&self) -> Bytes {
+        const USUAL_LEN: usize = 1024;
+
+        let mut json = Vec::with_capacity(USUAL_LEN);
         // Serialization cannot fail, because all keys are strings.
-        serde_json::to_vec(self).unwrap_or_default().into()
+        let _ = serde_json::to_writer(&mut json, self);
+        json.into()
     }
 
     fn to_text(&self) -> Bytes {
