@@ -172,22 +172,22 @@ pub(crate) async fn read_body(
 fn collect_details(
     context: &RequestContext,
     route: &Route,
-    mut references: Vec<Reference>,
+    references: Vec<Reference>,
     stamp: Option<Stamp>,
     access: &AccessLog,
 ) -> Arc<RequestDetails> {
     let head = &context.inbound.parts;
-    if route.policy.keep_path {
-        references.push(reference::kept_path(head.uri.path()));
-    }
-
+    let kept_path = route
+        .policy
+        .keep_path
+        .then(|| reference::kept_path(head.uri.path()));
     let method = (head.method.as_str().len() <= MAX_METHOD_LEN).then(|| head.method.clone());
 
     Arc::new(RequestDetails {
         method,
         request_id: access.request_id().map(str::to_owned),
         trace_id: access.trace_id().map(|id| id.0),
-        references: References::Plain(references.into()),
+        references: References::Plain(references.into_iter().chain(kept_path).collect()),
         stamp,
         ..RequestDetails::default()
     })

@@ -44,7 +44,8 @@ impl<'a> IdentifiedRequest<'a> {
     ) -> Self {
         // Honest retries often have a rewritten session cookie. Two users do not choose the same
         // random key, so comparing that cookie would then only refuse such retries.
-        let (sharing, is_guest) = if key.looks_random() {
+        let may_be_shared = caller.sharing != Sharing::OneUser || caller.is_guest;
+        let (sharing, is_guest) = if may_be_shared && key.looks_random() {
             (Sharing::OneUser, false)
         } else {
             (caller.sharing, caller.is_guest)

@@ -946,8 +946,12 @@ fn decode_details(bytes: &[u8]) -> Result<RequestDetails, DecodeError> {
 /// # Errors
 /// Fails if a reference is truncated or not UTF-8, or if there are more than [`MAX_REFERENCES`].
 pub fn decode_references(bytes: &[u8]) -> Result<Arc<[Reference]>, DecodeError> {
-    let mut reader = Reader { rest: bytes };
+    // Most records have none, and this needs no allocation.
+    if bytes.is_empty() {
+        return Ok(Arc::default());
+    }
 
+    let mut reader = Reader { rest: bytes };
     let mut references = Vec::new();
     while reader.rest.has_remaining() {
         if references.len() == MAX_REFERENCES {
