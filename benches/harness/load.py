@@ -2,6 +2,7 @@
 
 import enum
 import json
+import os
 import tempfile
 import uuid
 from collections.abc import Sequence
@@ -218,8 +219,12 @@ def alternate(cases, load, rounds):
 def side_by_side(cases: Sequence[tuple[Load, Server]], rounds: int) -> list[list[Measurement]]:
     """Warms up, then runs all cases at once in each round, and returns the measurements of each.
 
-    This shows a difference that is smaller than the noise between two runs.
+    This shows a difference that is smaller than the noise between two runs. The servers share one core, because the
+    cores of a virtual machine can differ in speed by a third.
     """
+    for _, server in cases:
+        server.process.pin(max(os.sched_getaffinity(0)))
+
     with ThreadPoolExecutor(len(cases)) as pool:
         results = [list(pool.map(lambda case: case[0].measure(case[1]), cases)) for _ in range(1 + rounds)]
     return [list(runs) for runs in zip(*results[1:], strict=True)]

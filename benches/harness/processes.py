@@ -84,6 +84,12 @@ class Process:
             self.child.kill()
             return self.child.wait()
 
+    def pin(self, core: int) -> None:
+        """Restricts its threads to one core. Later threads inherit that."""
+        for thread in Path(f"/proc/{self.child.pid}/task").iterdir():
+            with contextlib.suppress(ProcessLookupError):
+                os.sched_setaffinity(int(thread.name), {core})
+
     def cpu(self):
         """Returns the CPU time of all live threads, in microseconds."""
         files = (file for entry in self.proc_entries() for file in entry.glob("task/*/schedstat"))
