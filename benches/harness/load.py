@@ -219,8 +219,8 @@ def alternate(cases, load, rounds):
 def side_by_side(cases: Sequence[tuple[Load, Server]], rounds: int) -> list[list[Measurement]]:
     """Warms up, then runs all cases at once in each round, and returns the measurements of each.
 
-    This shows a difference that is smaller than the noise between two runs. The servers share one core, because the
-    cores of a virtual machine can differ in speed by a third.
+    This shows a difference that is smaller than the noise between two runs. The servers share one core, so that
+    whatever slows it affects them alike.
     """
     for _, server in cases:
         server.process.pin(max(os.sched_getaffinity(0)))
