@@ -47,11 +47,11 @@ pub(super) fn execute(
     let rows = verdict_file::read(file, options.default_reason)?;
     let client = connection.client()?;
 
+    let mut was_applicable = vec![false; rows.count()];
     let ids_with_shared_reference = if options.force {
         SharingRecords::default()
     } else {
-        let rows_with_response = rows.iter().filter(Row::attaches_response);
-        shared_reference::find(&client, rows_with_response.map(|row| row.id))?
+        find_shared_references(&client, &rows, &mut was_applicable)?
     };
 
     let batch = Batch {
@@ -59,7 +59,26 @@ pub(super) fn execute(
         dry_run: options.dry_run,
         ids_with_shared_reference,
     };
-    batch.run(&rows)
+    batch.run(&rows, &was_applicable)
+}
+
+/// Reads the record of each row that attaches a response. Notes in `was_applicable` which verdicts
+/// apply to their records, so that those need not be read again.
+fn find_shared_references(
+    client: &AdminClient,
+    rows: &Rows,
+    was_applicable: &mut [bool],
+) -> Result<SharingRecords, CliError> {
+    let read = |(row, was_applicable): (Row, &mut bool)| {
+        let verdict = row.verdict.as_ref().filter(|_| row.attaches_response())?;
+        let record = client.find_record::<RecordDetails>(row.id).transpose()?;
+
+        Some(record.map(|record| {
+            *was_applicable = compare(verdict, Some(&record)).category == RowCategory::Applicable;
+            (row.id, record.info)
+        }))
+    };
+    shared_reference::find(client, rows.iter().zip(was_applicable).filter_map(read))
 }
 
 struct Batch {
@@ -69,7 +88,7 @@ struct Batch {
 }
 
 impl Batch {
-    fn run(&self, rows: &Rows) -> Result<Exit, CliError> {
+    fn run(&self, rows: &Rows, was_applicable: &[bool]) -> Result<Exit, CliError> {
         let mut categories = Vec::new();
 
         // On a terminal, the lines of the rows show the progress.
@@ -77,9 +96,9 @@ impl Batch {
 
         // A failure to print sets the exit code, but does not stop the batch.
         let mut output_exit = Exit::Ok;
-        for row in rows.iter() {
+        for (row, &was_applicable) in rows.iter().zip(was_applicable) {
             let RowResult { category, note } = self
-                .apply(&row)
+                .apply(&row, was_applicable)
                 .map_err(|error| stopped_at(row.line, error))?;
             categories.push(category);
 
@@ -107,12 +126,17 @@ impl Batch {
 
     /// `Applicable` means that the verdict has been applied, or would be without `--dry-run`. An
     /// error of the admin API stops the batch.
-    fn apply(&self, row: &Row) -> Result<RowResult, CliError> {
+    fn apply(&self, row: &Row, was_applicable: bool) -> Result<RowResult, CliError> {
         let Some(verdict) = &row.verdict else {
             return Ok(RowCategory::Skipped.because("no verdict"));
         };
 
-        let result = self.read_and_compare(row.id, verdict)?;
+        // If the record has changed since it was read, the admin API rejects the verdict.
+        let result = if was_applicable {
+            RowCategory::Applicable.because("executed")
+        } else {
+            self.read_and_compare(row.id, verdict)?
+        };
         if result.category != RowCategory::Applicable {
             return Ok(result);
         }

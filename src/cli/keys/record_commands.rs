@@ -152,8 +152,12 @@ impl Resolve {
         let SelectedRecord { client, record_id } = self.selector.select(&self.connection)?;
 
         let attaches_response = self.status.is_some();
-        if attaches_response && !self.force {
-            let ids_with_shared_reference = shared_reference::find(&client, [record_id])?;
+        if attaches_response
+            && !self.force
+            && let Some(record) = client.find_record(record_id)?
+        {
+            let records = [Ok((record_id, record))];
+            let ids_with_shared_reference = shared_reference::find(&client, records)?;
             if ids_with_shared_reference.contains(record_id) {
                 return Err(CliError::failed(shared_reference::REJECTION));
             }

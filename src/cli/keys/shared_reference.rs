@@ -43,13 +43,13 @@ impl SharingRecords {
     }
 }
 
-/// Returns those of `ids` that share a reference value with a record of another caller.
+/// Returns those of `records` that share a reference value with a record of another caller.
 ///
 /// Lists the whole store, because the other caller's record may be completed. Shows its progress,
 /// and prints a warning if some references cannot be read.
 pub(super) fn find(
     client: &AdminClient,
-    ids: impl IntoIterator<Item = RecordId>,
+    records: impl IntoIterator<Item = Result<(RecordId, RecordInfo), CliError>>,
 ) -> Result<SharingRecords, CliError> {
     let hasher = RandomState::new();
     let hash_value = |value: &str| hasher.hash_one(normalize(value));
@@ -64,11 +64,9 @@ pub(super) fn find(
     let mut references = Vec::new();
     let mut callers_by_value = BTreeMap::new();
     let mut has_unreadable = false;
-    for (index, id) in ids.into_iter().enumerate() {
+    for (index, read) in records.into_iter().enumerate() {
         show_progress(index, "row");
-        let Some(record) = client.find_record::<RecordInfo>(id)? else {
-            continue;
-        };
+        let (id, record) = read?;
 
         has_unreadable |= record.problem.is_some();
         let (id, caller) = (hasher.hash_one(id), hash_caller(&record));

@@ -9,6 +9,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
 use crate::support::{
+    admin::resolve,
     client::Req,
     fault_relay::FaultRelay,
     keys::{expect_failure, expect_summary, records},
@@ -24,10 +25,11 @@ const FAILED: &str = "operator action failed";
 
 /// Unknown records, a file that attaches a response to each, and a relay to the admin API.
 struct Fixture {
-    _upstream: Upstream,
+    upstream: Upstream,
     proxy: Proxy,
     relay: FaultRelay,
     ids: Vec<String>,
+    keys: Vec<String>,
 }
 
 impl Fixture {
@@ -49,11 +51,13 @@ impl Fixture {
         std::fs::write(file, json!(rows).to_string()).unwrap();
 
         let id = |row: &Value| row["id"].as_str().unwrap().to_owned();
+        let key = |row: &Value| row["references"]["key"].as_str().unwrap().to_owned();
         Self {
-            _upstream: upstream,
+            upstream,
             relay: FaultRelay::start(proxy.admin().clone()),
             proxy,
             ids: rows.iter().map(id).collect(),
+            keys: rows.iter().map(key).collect(),
         }
     }
 
@@ -123,9 +127,44 @@ fn file_is_applied_by_an_instance_that_closes_each_connection() {
 
     expect_summary(&fixture.resolve(), 0, "20 resolved");
 
-    // Each row takes three requests, and the listing one.
-    assert_eq!(fixture.relay.connections(), 3 * ROWS + 1);
+    // Each row takes two requests, and the listing one.
+    assert_eq!(fixture.relay.connections(), 2 * ROWS + 1);
     fixture.expect_each_row_audited_once();
+}
+
+#[test]
+fn verdict_is_not_applied_to_a_record_that_has_changed_between_the_passes() {
+    let fixture = Fixture::start();
+    let (proxy, ids) = (&fixture.proxy, &fixture.ids);
+    fixture.relay.hold_at(b"GET /records?");
+
+    let output = std::thread::scope(|scope| {
+        let running = scope.spawn(|| fixture.resolve());
+        fixture.relay.wait_held();
+
+        let paid_otherwise = json!({ "executed": true, "status": 200, "reason": "r" });
+        let not_paid = json!({ "executed": false, "reason": "r" });
+        assert_eq!(resolve(proxy, &ids[0], paid_otherwise).status, 200);
+        assert_eq!(resolve(proxy, &ids[1], not_paid.clone()).status, 200);
+        assert_eq!(resolve(proxy, &ids[2], not_paid).status, 200);
+        assert_eq!(proxy.send(&Req::pay(&fixture.keys[2])).status, 502);
+
+        fixture.relay.restore();
+        running.join().unwrap()
+    });
+
+    let summary = "17 resolved, 0 already applied, 0 skipped, 3 failed";
+    expect_summary(&output, 1, summary);
+    let reasons = ["a different response", "was released", "a later attempt"];
+    for (line, reason) in output.stdout.lines().zip(reasons) {
+        assert!(line.contains(reason), "{line}");
+    }
+
+    let retry = |row: usize| proxy.send(&Req::pay(&fixture.keys[row]));
+    retry(0).assert_replayed(200);
+    retry(2).assert_problem(409, "outcome-unknown", "unknown");
+    retry(3).assert_replayed(201);
+    assert_eq!(fixture.upstream.executions_total(), ROWS + 1);
 }
 
 #[test]
