@@ -80,6 +80,6 @@ def measure(setting: str, body_format: Format, size: int, options: argparse.Name
             store = Redis(testbed) if options.redis else None
             proxy = testbed.oncegate(store, PLAIN | settings_for(setting, field))
             request = request_for(body_format, size, is_token_in_body=field is not None)
-            cases.append((Load(options.seconds, request), proxy))
+            cases.append((Load(options.seconds, request, connections=8), proxy))
 
         return side_by_side(cases, options.rounds)
