@@ -83,7 +83,7 @@ impl Fingerprint {
         let message = Message::request(head, body);
 
         // The fields must come first if the hash omits some, or reuses their decoded XML.
-        if !Self::fields_and_credentials(rules, body).is_empty() || rules.body == BodyFormat::Xml {
+        if rules.body == BodyFormat::Xml || !Self::fields_and_credentials(rules, body).is_empty() {
             let fields = Fields::read(&message, needed);
             return (Self::from_fields(rules, head, &fields), fields);
         }

@@ -248,7 +248,8 @@ fn is_ulid(text: &[u8]) -> bool {
 /// Parses an unquoted key: visible ASCII except for the structured field delimiters.
 fn parse_bare(value: &[u8]) -> Result<String, KeyError> {
     // Delimiters are checked before spaces, so that `a, b` is reported as a list.
-    if memchr::memchr3(b'"', b',', b';', value).is_some() || value.contains(&b'\\') {
+    let is_delimiter = |byte: &u8| matches!(byte, b'"' | b',' | b';' | b'\\');
+    if value.iter().any(is_delimiter) {
         return Err(KeyError::Malformed);
     }
     if value.contains(&b' ') {

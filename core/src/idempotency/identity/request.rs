@@ -42,16 +42,7 @@ impl<'a> IdentifiedRequest<'a> {
         namespace: &str,
         hash_key: &'a HashKey,
     ) -> Self {
-        // Honest retries often have a rewritten session cookie. Two users do not choose the same
-        // random key, so comparing that cookie would then only refuse such retries.
-        let may_be_shared = caller.sharing != Sharing::OneUser || caller.is_guest;
-        let (sharing, is_guest) = if may_be_shared && key.looks_random() {
-            (Sharing::OneUser, false)
-        } else {
-            (caller.sharing, caller.is_guest)
-        };
-
-        Self {
+        let mut request = Self {
             policy,
             headers: body.headers(&received.parts.headers),
             key,
@@ -59,8 +50,16 @@ impl<'a> IdentifiedRequest<'a> {
             id: RecordId::derive(namespace, caller, key).keyed(hash_key),
             hash_key,
             received,
-            sharing,
-            is_guest,
+            sharing: caller.sharing,
+            is_guest: caller.is_guest,
+        };
+
+        // Honest retries often have a rewritten session cookie. Two users do not choose the same
+        // random key, so comparing that cookie would then only refuse such retries.
+        if request.may_be_shared() && key.looks_random() {
+            request.sharing = Sharing::OneUser;
+            request.is_guest = false;
         }
+        request
     }
 }
