@@ -34,7 +34,7 @@ pub(super) struct Options<'a> {
     /// The reason for the rows that have none.
     pub(super) default_reason: Option<&'a str>,
     pub(super) dry_run: bool,
-    /// Whether to skip [`shared_reference::find`].
+    /// Whether to skip the [`shared_reference::Check`].
     pub(super) force: bool,
 }
 
@@ -47,48 +47,60 @@ pub(super) fn execute(
     let rows = verdict_file::read(file, options.default_reason)?;
     let client = connection.client()?;
 
-    let mut was_applicable = vec![false; rows.count()];
-    let ids_with_shared_reference = if options.force {
-        SharingRecords::default()
+    let first_pass = if options.force {
+        FirstPass::default()
     } else {
-        find_shared_references(&client, &rows, &mut was_applicable)?
+        FirstPass::run(&client, &rows)?
     };
 
     let batch = Batch {
         client,
         dry_run: options.dry_run,
-        ids_with_shared_reference,
+        first_pass,
     };
-    batch.run(&rows, &was_applicable)
+    batch.run(&rows)
 }
 
-/// Reads the record of each row that attaches a response. Notes in `was_applicable` which verdicts
-/// apply to their records, so that those need not be read again.
-fn find_shared_references(
-    client: &AdminClient,
-    rows: &Rows,
-    was_applicable: &mut [bool],
-) -> Result<SharingRecords, CliError> {
-    let read = |(row, was_applicable): (Row, &mut bool)| {
-        let verdict = row.verdict.as_ref().filter(|_| row.attaches_response())?;
-        let record = client.find_record::<RecordDetails>(row.id).transpose()?;
+/// What the records of the rows that attach a response showed before any row was applied.
+#[derive(Default)]
+struct FirstPass {
+    ids_with_shared_reference: SharingRecords,
+    /// For each row, whether its verdict applied to its record, which then needs no second read.
+    was_applicable: Vec<bool>,
+}
 
-        Some(record.map(|record| {
-            *was_applicable = compare(verdict, Some(&record)).category == RowCategory::Applicable;
-            (row.id, record.info)
-        }))
-    };
-    shared_reference::find(client, rows.iter().zip(was_applicable).filter_map(read))
+impl FirstPass {
+    fn run(client: &AdminClient, rows: &Rows) -> Result<Self, CliError> {
+        let mut check = shared_reference::Check::start();
+        let mut was_applicable = vec![false; rows.count()];
+
+        for (index, row) in rows.iter().enumerate() {
+            check.show_progress(index, "row");
+            if let Some(verdict) = &row.verdict
+                && row.attaches_response()
+                && let Some(record) = client.find_record::<RecordDetails>(row.id)?
+            {
+                check.add(row.id, &record.info);
+                let result = compare(verdict, Some(&record));
+                was_applicable[index] = result.category == RowCategory::Applicable;
+            }
+        }
+
+        Ok(Self {
+            ids_with_shared_reference: check.finish(client)?,
+            was_applicable,
+        })
+    }
 }
 
 struct Batch {
     client: AdminClient,
     dry_run: bool,
-    ids_with_shared_reference: SharingRecords,
+    first_pass: FirstPass,
 }
 
 impl Batch {
-    fn run(&self, rows: &Rows, was_applicable: &[bool]) -> Result<Exit, CliError> {
+    fn run(&self, rows: &Rows) -> Result<Exit, CliError> {
         let mut categories = Vec::new();
 
         // On a terminal, the lines of the rows show the progress.
@@ -96,7 +108,8 @@ impl Batch {
 
         // A failure to print sets the exit code, but does not stop the batch.
         let mut output_exit = Exit::Ok;
-        for (row, &was_applicable) in rows.iter().zip(was_applicable) {
+        for (index, row) in rows.iter().enumerate() {
+            let was_applicable = self.first_pass.was_applicable.get(index) == Some(&true);
             let RowResult { category, note } = self
                 .apply(&row, was_applicable)
                 .map_err(|error| stopped_at(row.line, error))?;
@@ -140,7 +153,7 @@ impl Batch {
         if result.category != RowCategory::Applicable {
             return Ok(result);
         }
-        if self.ids_with_shared_reference.contains(row.id) {
+        if self.first_pass.ids_with_shared_reference.contains(row.id) {
             return Ok(RowCategory::Failed.because(shared_reference::REJECTION));
         }
         if self.dry_run {

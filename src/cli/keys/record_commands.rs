@@ -156,9 +156,9 @@ impl Resolve {
             && !self.force
             && let Some(record) = client.find_record(record_id)?
         {
-            let records = [Ok((record_id, record))];
-            let ids_with_shared_reference = shared_reference::find(&client, records)?;
-            if ids_with_shared_reference.contains(record_id) {
+            let mut check = shared_reference::Check::start();
+            check.add(record_id, &record);
+            if check.finish(&client)?.contains(record_id) {
                 return Err(CliError::failed(shared_reference::REJECTION));
             }
         }

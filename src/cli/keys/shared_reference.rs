@@ -14,6 +14,7 @@ use std::{
     num::NonZeroU64,
 };
 
+use indicatif::ProgressBar;
 use oncegate_core::idempotency::RecordId;
 
 use super::unreadable_references;
@@ -43,68 +44,97 @@ impl SharingRecords {
     }
 }
 
-/// Returns those of `records` that share a reference value with a record of another caller.
-///
-/// Lists the whole store, because the other caller's record may be completed. Shows its progress,
-/// and prints a warning if some references cannot be read.
-pub(super) fn find(
-    client: &AdminClient,
-    records: impl IntoIterator<Item = Result<(RecordId, RecordInfo), CliError>>,
-) -> Result<SharingRecords, CliError> {
-    let hasher = RandomState::new();
-    let hash_value = |value: &str| hasher.hash_one(normalize(value));
-    let hash_caller = |record: &RecordInfo| NonZeroU64::MIN | hasher.hash_one(&record.caller);
+/// Collects records, and then finds those that share a reference value with a record of another
+/// caller. Shows its progress until it is finished.
+pub(super) struct Check {
+    hasher: RandomState,
+    references: Vec<Reference>,
+    callers_by_value: BTreeMap<u64, Callers>,
+    has_unreadable: bool,
+    progress: ProgressBar,
+}
 
-    let progress = output::progress("checking for shared references");
-    let show_progress = |count: usize, noun: &str| {
-        let read = pluralize(count, noun);
-        progress.set_message(format!("checking for shared references: read {read}"));
-    };
+impl Check {
+    pub(super) fn start() -> Self {
+        Self {
+            hasher: RandomState::new(),
+            references: Vec::new(),
+            callers_by_value: BTreeMap::new(),
+            has_unreadable: false,
+            progress: output::progress("checking for shared references"),
+        }
+    }
 
-    let mut references = Vec::new();
-    let mut callers_by_value = BTreeMap::new();
-    let mut has_unreadable = false;
-    for (index, read) in records.into_iter().enumerate() {
-        show_progress(index, "row");
-        let (id, record) = read?;
+    pub(super) fn add(&mut self, id: RecordId, record: &RecordInfo) {
+        self.has_unreadable |= record.problem.is_some();
 
-        has_unreadable |= record.problem.is_some();
-        let (id, caller) = (hasher.hash_one(id), hash_caller(&record));
-        for value in record.reference_values().map(hash_value) {
-            references.push(Reference { id, value });
-            let callers = callers_by_value.entry(value);
+        let (id, caller) = (self.hasher.hash_one(id), self.hash_caller(record));
+        for value in record.reference_values() {
+            let value = self.hash_value(value);
+            self.references.push(Reference { id, value });
+
+            let callers = self.callers_by_value.entry(value);
             callers.or_insert(Callers::One(caller)).add(caller);
         }
     }
-    if references.is_empty() && !has_unreadable {
-        return Ok(SharingRecords::default());
+
+    /// Lists the whole store, because the other caller's record may be completed. Prints a warning
+    /// if some references cannot be read.
+    pub(super) fn finish(mut self, client: &AdminClient) -> Result<SharingRecords, CliError> {
+        if self.references.is_empty() && !self.has_unreadable {
+            return Ok(SharingRecords::default());
+        }
+
+        let mut scanned = 0;
+        let mut unreadable = 0;
+        for page in client.record_pages(ListQuery::default()) {
+            let page = page?;
+            scanned += page.scanned;
+            self.show_progress(scanned, "record");
+            unreadable += page.unreadable_references;
+
+            for other in &page.records {
+                self.add_caller_of(other);
+            }
+        }
+        unreadable_references::warn(unreadable, "another caller may have the same reference");
+
+        let mut ids = BTreeSet::new();
+        for Reference { id, value } in self.references {
+            if self.callers_by_value.get(&value) == Some(&Callers::Several) {
+                ids.insert(id);
+            }
+        }
+        Ok(SharingRecords {
+            hasher: self.hasher,
+            ids,
+        })
     }
 
-    let mut scanned = 0;
-    let mut unreadable = 0;
-    for page in client.record_pages(ListQuery::default()) {
-        let page = page?;
-        scanned += page.scanned;
-        show_progress(scanned, "record");
-        unreadable += page.unreadable_references;
+    pub(super) fn show_progress(&self, count: usize, noun: &str) {
+        let read = pluralize(count, noun);
+        let message = format!("checking for shared references: read {read}");
+        self.progress.set_message(message);
+    }
 
-        for other in page.records {
-            for value in other.reference_values().map(hash_value) {
-                if let Some(callers) = callers_by_value.get_mut(&value) {
-                    callers.add(hash_caller(&other));
-                }
+    /// Notes the caller of `other` for those of its values that a collected record has.
+    fn add_caller_of(&mut self, other: &RecordInfo) {
+        let caller = self.hash_caller(other);
+        for value in other.reference_values() {
+            let value = self.hash_value(value);
+            if let Some(callers) = self.callers_by_value.get_mut(&value) {
+                callers.add(caller);
             }
         }
     }
-    unreadable_references::warn(unreadable, "another caller may have the same reference");
 
-    let mut ids = BTreeSet::new();
-    for Reference { id, value } in references {
-        if callers_by_value.get(&value) == Some(&Callers::Several) {
-            ids.insert(id);
-        }
+    fn hash_value(&self, value: &str) -> u64 {
+        self.hasher.hash_one(normalize(value))
     }
-    Ok(SharingRecords { hasher, ids })
+
+    fn hash_caller(&self, record: &RecordInfo) -> NonZeroU64 {
+        NonZeroU64::MIN | self.hasher.hash_one(&record.caller)
+    }
 }
 
 /// The hashes of a record's ID, and of one of its reference values.
