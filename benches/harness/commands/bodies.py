@@ -19,6 +19,9 @@ from harness.upstream import SMALL
 
 SIZES = {"100 B": 100, "10 KB": 10_000, "1 MB": 990_000}
 
+# With the usual 32 connections, bodies of 1 MB can leave a short round without any response.
+CONNECTIONS = 8
+
 # Two runs of one build differ by about this much.
 MAX_RATIO = 1.03
 
@@ -52,7 +55,7 @@ def formats(options: argparse.Namespace) -> str:
             reference = body_format.source_prefix + "id"
             settings = {"defaults.reference": [reference], "defaults.fingerprint.body": normalization}
 
-            own, other = measure(Load(options.seconds, request, connections=8), PLAIN | settings, options)
+            own, other = measure(Load(options.seconds, request, connections=CONNECTIONS), PLAIN | settings, options)
             rows.append(row(f"{label} of {name}", own, other))
             if statistics.median(a.cpu / b.cpu for a, b in zip(own, other, strict=True)) > MAX_RATIO:
                 slower.append(f"{label} of {name}")

@@ -19,6 +19,9 @@ from harness.upstream import SMALL
 TOKEN = "r:0123456789abcdef0123456789abcdef"
 SIZES = {"1 KB": 1000, "1 MB": 1_000_000}
 
+# With the usual 32 connections, bodies of 1 MB can leave a short round without any response.
+CONNECTIONS = 8
+
 
 def request_for(body_format: Format, size: int, is_token_in_body: bool) -> Request:
     fields = body_format.fields(size)
@@ -80,6 +83,6 @@ def measure(setting: str, body_format: Format, size: int, options: argparse.Name
             store = Redis(testbed) if options.redis else None
             proxy = testbed.oncegate(store, PLAIN | settings_for(setting, field))
             request = request_for(body_format, size, is_token_in_body=field is not None)
-            cases.append((Load(options.seconds, request, connections=8), proxy))
+            cases.append((Load(options.seconds, request, connections=CONNECTIONS), proxy))
 
         return side_by_side(cases, options.rounds)
