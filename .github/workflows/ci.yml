@@ -34,8 +34,6 @@ jobs:
     container:
       image: rust:1.100-bookworm
       options: --privileged --init --cgroupns=host
-      volumes:
-        - /tmp
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
       # The container runs as root, but the runner's user owns the workspace, so Git refuses it. actions/checkout
