@@ -6,11 +6,11 @@ import textwrap
 
 from harness import BENCHES, BenchmarkError
 from harness.cli import add_parts, add_rounds, run_parts
+from harness.machine import describe_machine
 
 from .chart import draw
 from .headlines import Headlines
 from .idle import idle
-from .machine import describe_machine
 from .middleware import middleware
 from .readme import CHART, update_readme
 from .scenarios import large, latency, payment, small
