@@ -19,14 +19,18 @@ VERSION_COMMANDS = {
 
 
 def describe_machine():
+    versions = ", ".join(f"{name} {version(*command)}" for name, command in VERSION_COMMANDS.items())
+    return f"{describe_hardware()}. {versions}. Load average at the start: {os.getloadavg()[0]:.1f}."
+
+
+def describe_hardware() -> str:
     found = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
     model = found[1] if found else platform.machine()
     memory_gib = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / 2**30
-    versions = ", ".join(f"{name} {version(*command)}" for name, command in VERSION_COMMANDS.items())
 
     return (
         f"{os.cpu_count()} cores ({model}), {memory_gib:.0f} GiB, Linux {platform.release()}; "
-        f"fdatasync {median_sync_time():.0f} µs. {versions}. Load average at the start: {os.getloadavg()[0]:.1f}."
+        f"fdatasync {median_sync_time():.0f} µs"
     )
 
 

@@ -9,7 +9,7 @@ from harness.cli import add_number, add_parts, add_rounds, run_parts
 from harness.load import Case, Load, alternate
 from harness.payment import PAYMENT, WITHOUT_LOOKUP
 from harness.report import cpu_ratio, median, section, table
-from harness.stores import Embedded, Postgres, Redis
+from harness.stores import Embedded, Postgres, Redis, Store
 from harness.testbed import Testbed
 
 ENCODINGS = {
@@ -39,7 +39,7 @@ def measure_store(store, options):
         empty_sizes = {name: proxy.store.size() for name, proxy in proxies.items()}
         runs = alternate({name: Case(proxy) for name, proxy in proxies.items()}, load, options.rounds)
 
-        sizes = {}
+        sizes, shares = {}, {}
         for name, proxy in proxies.items():
             written = sum(run.requests for run in runs[name])
             while written < options.records:
@@ -47,12 +47,14 @@ def measure_store(store, options):
 
             proxy.process.stop()
             sizes[name] = (proxy.store.size() - empty_sizes[name]) / proxy.store.count()
+            shares[name] = counted_share(proxy.store)
 
     rows = [
         {
             "": name,
             "bytes per record": sizes[name],
             "size relative to unencrypted": f"{sizes[name] / sizes['unencrypted']:.2f}",
+            **shares[name],
             "CPU µs": median(runs[name], "cpu"),
             "CPU relative to unencrypted": cpu_ratio(runs[name], runs["unencrypted"]),
             "CPU relative to encrypted": cpu_ratio(runs[name], runs["encrypted"]),
@@ -61,6 +63,15 @@ def measure_store(store, options):
         for name in ENCODINGS
     ]
     return section(store.name, table(rows))
+
+
+def counted_share(store: Store) -> dict[str, str]:
+    """Returns a cell only for PostgreSQL, whose limit applies to an estimate instead of the measured size."""
+    if not isinstance(store, Postgres):
+        return {}
+
+    counted = int(store.sql("SELECT oncegate.estimate_size(0)"))
+    return {"share that `store.max_size` counts": f"{counted / store.size():.2f}"}
 
 
 PARTS = {

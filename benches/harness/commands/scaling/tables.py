@@ -1,7 +1,9 @@
 """Formats the sections of SCALING.md."""
 
 import datetime
+import textwrap
 
+from harness.machine import describe_hardware
 from harness.report import median, section, table
 
 
@@ -15,4 +17,5 @@ def load_cells(runs):
 
 
 def dated_section(title, method, build, rows):
-    return section(title, f"Measured on {datetime.date.today()}: {method} Build: {build}.", table(rows))
+    paragraphs = [f"Setup: {method}", f"Measured on {datetime.date.today()}: {describe_hardware()}. Build: {build}."]
+    return section(title, *(textwrap.fill(paragraph, 120) for paragraph in paragraphs), table(rows))
