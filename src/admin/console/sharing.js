@@ -3,9 +3,13 @@
 import { recordPages } from "./api.js";
 import { referenceValues } from "./record.js";
 
-/** @type {(record: ListedRecord) => string[]} */
+/**
+ * Removes differences of case and padding, as `keys resolve` does. The admin API shows a tab, a line
+ * break or an invisible character as U+FFFD, and long padding ends in an ellipsis.
+ * @type {(record: ListedRecord) => string[]}
+ */
 function normalizedReferences(record) {
-  return referenceValues(record).map((value) => value.trim().toLowerCase());
+  return referenceValues(record).map((value) => value.replaceAll("\ufffd", "").replace(/…+$/, "").trim().toLowerCase());
 }
 
 /**

@@ -159,7 +159,11 @@ impl Callers {
     }
 }
 
-/// Removes differences of case and padding, because the operator's database may ignore them.
+/// Removes differences of case and padding, because the operator or their database may ignore them.
+///
+/// The admin API shows a tab, a line break or an invisible character as U+FFFD, and long padding
+/// ends in the ellipsis of a shortened value.
 fn normalize(value: &str) -> String {
-    value.trim().to_lowercase()
+    let visible = value.replace(char::REPLACEMENT_CHARACTER, "");
+    visible.trim_end_matches('…').trim().to_lowercase()
 }

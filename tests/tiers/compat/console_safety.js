@@ -147,6 +147,15 @@ run({
     assert.equal(await page.locator("#force").isChecked(), false);
   },
 
+  async paddedReference(browser) {
+    const page = await openQueue(browser, 1);
+    await prepareVerdict(page, "executed");
+    await page.getByLabel("Status to replay").fill("201");
+
+    await page.locator("#confirm").click();
+    await waitForText(page, "Another caller has a record with the same reference");
+  },
+
   async routeModes(browser) {
     const page = await openQueue(browser, 5);
     const dialog = page.locator("#resolve");

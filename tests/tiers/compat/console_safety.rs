@@ -54,6 +54,24 @@ fn double_click_does_not_override_a_refusal() {
 }
 
 #[test]
+fn padding_that_is_shown_differently_does_not_hide_a_shared_reference() {
+    let (upstream, redis) = (Upstream::payments(), RedisServer::start());
+    let proxy = builder(&upstream, &redis).start();
+    proxy
+        .send(&payment("victim", "order-1").auth("other"))
+        .assert_executed(201);
+    let padded = payment("stranger", &format!("\torder-1\n{}", " ".repeat(300)));
+    make_unknown(&proxy, &upstream, &padded);
+
+    browse("paddedReference", &proxy, "");
+
+    proxy
+        .send(&padded)
+        .assert_problem(409, "outcome-unknown", "unknown");
+    assert_eq!(upstream.executions_total(), 2);
+}
+
+#[test]
 fn dialog_names_each_route_that_does_not_enforce() {
     let (upstream, redis) = (Upstream::payments(), RedisServer::start());
     let route = |name: &str, line: &str| {

@@ -504,3 +504,42 @@ fn response_is_not_attached_if_another_caller_has_the_reference() {
         .send(&requests[1])
         .assert_problem(409, "response-not-stored", "executed");
 }
+
+#[test]
+fn padding_that_is_shown_differently_does_not_hide_a_shared_reference() {
+    let (upstream, proxy, _) = start(&[]);
+    let order = |key: &str, id: &str| Req::pay(key).body(json!({ "order": id }).to_string());
+    let shortened = format!("A-1{}", " ".repeat(300));
+    let padded = [
+        "\tA-1",
+        "A-1\r\n",
+        " \u{2028} A-1",
+        "A-\u{200B}1",
+        &shortened,
+    ];
+
+    for (index, id) in padded.iter().enumerate() {
+        let id = id.replace('A', &format!("order{index}"));
+        proxy
+            .send(&order(&format!("k{index}"), &id).auth("stranger"))
+            .assert_problem(502, "outcome-unknown", "unknown");
+    }
+    upstream.set_script(Script::pay());
+    for index in 0..padded.len() {
+        proxy
+            .send(&order(&format!("v{index}"), &format!("order{index}-1")).auth("victim"))
+            .assert_executed(201);
+    }
+
+    let mut rows = records(&proxy, &["--state", "unknown"]);
+    for row in &mut rows {
+        (row["verdict"], row["status"]) = (json!("executed"), json!(201));
+    }
+    expect_summary(
+        &apply_verdicts(&proxy, &rows, &[]),
+        1,
+        "0 resolved, 0 already applied, 0 skipped, 5 failed",
+    );
+    assert_eq!(records(&proxy, &["--state", "unknown"]).len(), 5);
+    assert_eq!(upstream.executions_total(), 10);
+}
