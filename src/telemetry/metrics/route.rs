@@ -109,8 +109,8 @@ impl RouteFamilies {
             overheads: register_histogram(
                 registry,
                 "oncegate_overhead_seconds",
-                "Latency added by oncegate and its store, excluding the forward-auth lookup and \
-                 upload, upstream and duplicate wait time",
+                "Latency added by oncegate and its store, excluding upload, upstream and \
+                 duplicate wait time and, unless in shadow mode, the forward-auth lookup",
                 overhead_histogram,
             ),
             lookups: register_histogram(
