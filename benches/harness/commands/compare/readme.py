@@ -43,8 +43,8 @@ def paragraphs(headlines: Headlines) -> list[str]:
 
     method = (
         f"[`benches/run compare`](benches/RESULTS.md) measured the {headlines.build} on {headlines.machine}, with an "
-        f"API that answers at once. A sync took {headlines.sync_time}. Only one row has a lookup. A rate is one second "
-        "divided by the proxy's own CPU time per request."
+        f"API that answers at once. A sync took {headlines.sync_time}. The latencies exclude the lookup. A rate is one "
+        "second divided by the proxy's own CPU time per request, on a Redis without persistence."
     )
     return [
         table(rows),
