@@ -8,6 +8,9 @@ use bytes::Bytes;
 pub(super) const CONTENT_TYPE: &str = "text/html; charset=utf-8";
 
 /// Returns the built-in page. The arguments are not escaped, so neither may come from the client.
+///
+/// The empty icon keeps a browser from requesting `/favicon.ico`. The response to that can rewrite
+/// the session cookie, after which a reload has another caller and executes again.
 pub(super) fn built_in(problem_type: &'static str, record_id: Option<&str>) -> Bytes {
     let record_id = record_id.unwrap_or_default();
 
@@ -18,6 +21,7 @@ pub(super) fn built_in(problem_type: &'static str, record_id: Option<&str>) -> B
 <meta charset="utf-8">
 <meta name="viewport" content="width=device-width, initial-scale=1">
 <meta name="color-scheme" content="light dark">
+<link rel="icon" href="data:,">
 <title>We could not confirm this request</title>
 <style>
 body {{ font: 1.125rem/1.5 system-ui, sans-serif; max-width: 34rem; margin: 12vh auto; }}

@@ -1,4 +1,5 @@
 //! Chromium orders from a Django shop directly, and through each of the two files for a form.
+//! It also reloads oncegate's error page.
 
 use std::fs;
 
@@ -14,6 +15,7 @@ use crate::{
         port::ReservedPort,
         proxy::Proxy,
         repo::read_repo_file,
+        upstream::{Script, Upstream},
     },
     tools,
 };
@@ -112,4 +114,29 @@ fn customer_sees_the_same_with_the_file_for_a_hidden_field() {
         has_hidden_field: true,
     };
     form.compare(&read_repo_file("docs/examples/hidden-field.toml"));
+}
+
+#[test]
+fn reload_of_the_error_page_orders_nothing_if_every_response_rewrites_the_session_cookie() {
+    const FORM: &[u8] = br#"<link rel="icon" href="data:,">
+        <form method="post" action="/checkout/preview/"><button name="item">Order</button></form>"#;
+
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        if exchange.request.method == "POST" {
+            exchange.execute();
+        } else {
+            let cookie = format!("sessionid={}; Path=/", exchange.request.connection);
+            let headers = [("Content-Type", "text/html"), ("Set-Cookie", &cookie)];
+            exchange.respond(200, &headers, FORM);
+        }
+        // The next request then has another connection, and gets another cookie.
+        exchange.close();
+    }));
+    let proxy = Proxy::with_printed_file(&upstream.url(), &forms_guide::enforcing_file());
+
+    let form_url = format!("http://{}/form", proxy.address().tcp());
+    let headings = tools::stdout(tools::node("checkout/reload.js").arg(form_url));
+
+    assert_eq!(Vec::from_iter(headings.lines()), [REFUSAL, REFUSAL]);
+    assert_eq!(upstream.executions_total(), 1);
 }
