@@ -19,6 +19,8 @@ from .upstream import SMALL, Upstream
 
 SCRIPT = Path(__file__).with_name("load.lua")
 CONNECTIONS = 32
+# With more, bodies of 1 MB can leave a short round without any response.
+LARGE_BODY_CONNECTIONS = 8
 REPLAY_KEYS = 8
 
 

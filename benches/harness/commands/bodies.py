@@ -10,7 +10,7 @@ from dataclasses import replace
 from harness import BenchmarkError
 from harness.cli import add_parts, add_rounds, run_parts
 from harness.formats import FORMATS, Format
-from harness.load import Load, Measurement, Workload, side_by_side
+from harness.load import LARGE_BODY_CONNECTIONS, Load, Measurement, Workload, side_by_side
 from harness.payment import PAYMENT, WITHOUT_LOOKUP
 from harness.report import cpu_ratio, median, section, table
 from harness.stores import Redis
@@ -18,9 +18,6 @@ from harness.testbed import PLAIN, Testbed
 from harness.upstream import SMALL
 
 SIZES = {"100 B": 100, "10 KB": 10_000, "1 MB": 990_000}
-
-# With the usual 32 connections, bodies of 1 MB can leave a short round without any response.
-CONNECTIONS = 8
 
 # Two runs of one build differ by about this much.
 MAX_RATIO = 1.03
@@ -55,7 +52,8 @@ def formats(options: argparse.Namespace) -> str:
             reference = body_format.source_prefix + "id"
             settings = {"defaults.reference": [reference], "defaults.fingerprint.body": normalization}
 
-            own, other = measure(Load(options.seconds, request, connections=CONNECTIONS), PLAIN | settings, options)
+            load = Load(options.seconds, request, connections=LARGE_BODY_CONNECTIONS)
+            own, other = measure(load, PLAIN | settings, options)
             rows.append(row(f"{label} of {name}", own, other))
             if statistics.median(a.cpu / b.cpu for a, b in zip(own, other, strict=True)) > MAX_RATIO:
                 slower.append(f"{label} of {name}")

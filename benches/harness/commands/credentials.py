@@ -10,7 +10,7 @@ from dataclasses import replace
 from harness.cli import add_rounds
 from harness.client import Request
 from harness.formats import FORMATS, Format
-from harness.load import Load, Measurement, side_by_side
+from harness.load import LARGE_BODY_CONNECTIONS, Load, Measurement, side_by_side
 from harness.report import cpu_ratio, median, table
 from harness.stores import Redis
 from harness.testbed import PLAIN, Testbed
@@ -18,9 +18,6 @@ from harness.upstream import SMALL
 
 TOKEN = "r:0123456789abcdef0123456789abcdef"
 SIZES = {"1 KB": 1000, "1 MB": 1_000_000}
-
-# With the usual 32 connections, bodies of 1 MB can leave a short round without any response.
-CONNECTIONS = 8
 
 
 def request_for(body_format: Format, size: int, is_token_in_body: bool) -> Request:
@@ -83,6 +80,6 @@ def measure(setting: str, body_format: Format, size: int, options: argparse.Name
             store = Redis(testbed) if options.redis else None
             proxy = testbed.oncegate(store, PLAIN | settings_for(setting, field))
             request = request_for(body_format, size, is_token_in_body=field is not None)
-            cases.append((Load(options.seconds, request, connections=CONNECTIONS), proxy))
+            cases.append((Load(options.seconds, request, connections=LARGE_BODY_CONNECTIONS), proxy))
 
         return side_by_side(cases, options.rounds)
