@@ -6,10 +6,16 @@ import { referenceValues } from "./record.js";
 /**
  * Removes differences of case and padding, as `keys resolve` does. The admin API shows a tab, a line
  * break or an invisible character as U+FFFD, and long padding ends in an ellipsis.
- * @type {(record: ListedRecord) => string[]}
+ * @type {(value: string) => string}
  */
+function normalize(value) {
+  const visible = value.replaceAll("\ufffd", "");
+  return visible.replace(/…+$/, "").trim().toLowerCase();
+}
+
+/** @type {(record: ListedRecord) => string[]} */
 function normalizedReferences(record) {
-  return referenceValues(record).map((value) => value.replaceAll("\ufffd", "").replace(/…+$/, "").trim().toLowerCase());
+  return referenceValues(record).map(normalize);
 }
 
 /**

@@ -509,25 +509,24 @@ fn response_is_not_attached_if_another_caller_has_the_reference() {
 fn padding_that_is_shown_differently_does_not_hide_a_shared_reference() {
     let (upstream, proxy, _) = start(&[]);
     let order = |key: &str, id: &str| Req::pay(key).body(json!({ "order": id }).to_string());
-    let shortened = format!("A-1{}", " ".repeat(300));
-    let padded = [
-        "\tA-1",
-        "A-1\r\n",
-        " \u{2028} A-1",
-        "A-\u{200B}1",
-        &shortened,
+    let shortened = format!("E-1{}", " ".repeat(300));
+    let ids = [
+        ("A-1", "\tA-1"),
+        ("B-1", "B-1\r\n"),
+        ("C-1", " \u{2028} C-1"),
+        ("D-1", "D-\u{200B}1"),
+        ("E-1", &shortened),
     ];
 
-    for (index, id) in padded.iter().enumerate() {
-        let id = id.replace('A', &format!("order{index}"));
+    for (id, padded) in ids {
         proxy
-            .send(&order(&format!("k{index}"), &id).auth("stranger"))
+            .send(&order(&format!("stranger-{id}"), padded).auth("stranger"))
             .assert_problem(502, "outcome-unknown", "unknown");
     }
     upstream.set_script(Script::pay());
-    for index in 0..padded.len() {
+    for (id, _) in ids {
         proxy
-            .send(&order(&format!("v{index}"), &format!("order{index}-1")).auth("victim"))
+            .send(&order(&format!("victim-{id}"), id).auth("victim"))
             .assert_executed(201);
     }
 
