@@ -28,7 +28,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Matcher, Overlaps, Route, RouteTable};
+use super::{Matcher, Route, RouteTable, overlap::Groups};
 use crate::idempotency::{
     HashKey, Policy,
     identity::digest::Digest,
@@ -229,7 +229,7 @@ fn add_fingerprint(rules: &mut Values, fingerprint: &FingerprintRules) {
 const OVERLAPPING_ROUTES: &str = "overlapping routes";
 
 /// Returns the settings that determine which requests `route` receives.
-fn matcher_of(route: &Route, analysis: &Analysis<'_>) -> Values {
+fn matcher_of(route: &Route, by_rules: &Groups<'_>) -> Values {
     let Matcher {
         path,
         host,
@@ -245,7 +245,7 @@ fn matcher_of(route: &Route, analysis: &Analysis<'_>) -> Values {
     set(
         &mut values,
         OVERLAPPING_ROUTES,
-        analysis.overlapping_routes(route),
+        overlapping_routes(route, by_rules),
     );
 
     // An empty `when` is omitted, so that the matcher equals one that was stored without `when`.
@@ -259,59 +259,16 @@ fn matcher_of(route: &Route, analysis: &Analysis<'_>) -> Values {
     values
 }
 
-/// What is computed once for a table, because each of its routes can overlap all others.
-struct Analysis<'t> {
-    /// For each route's index, the number of its *group*: the routes with the same rules.
-    groups: BTreeMap<usize, usize>,
-    largest_group: usize,
-    all: Overlaps<'t>,
-    /// Most routes are in the largest group, and need to be compared only with these.
-    outside_largest_group: Overlaps<'t>,
-}
-
-impl<'t> Analysis<'t> {
-    fn new(table: &'t RouteTable) -> Self {
-        let mut by_rules: BTreeMap<Values, Vec<&Route>> = BTreeMap::new();
-        for route in table.all() {
-            by_rules.entry(rules_of(route)).or_default().push(route);
-        }
-
-        let mut groups = BTreeMap::new();
-        for (group, routes) in by_rules.values().enumerate() {
-            groups.extend(routes.iter().map(|route| (route.index, group)));
-        }
-
-        let sizes = by_rules.values().map(Vec::len).enumerate();
-        let (largest_group, _) = sizes.max_by_key(|&(_, size)| size).unwrap_or_default();
-        let is_outside = |route: &&Route| groups[&route.index] != largest_group;
-
-        Self {
-            all: Overlaps::new(table.all()),
-            outside_largest_group: Overlaps::new(table.all().filter(is_outside)),
-            groups,
-            largest_group,
-        }
-    }
-
-    /// Describes the routes that are tried before `route`, match some of its requests, and have
-    /// other rules. Adding such a route changes the IDs of the requests that it takes from `route`.
-    ///
-    /// A [keyless route](super::keyless) is left out, because it takes no request that has an ID.
-    fn overlapping_routes(&self, route: &Route) -> BTreeSet<String> {
-        let group = self.groups[&route.index];
-        let others = if group == self.largest_group {
-            &self.outside_largest_group
-        } else {
-            &self.all
-        };
-
-        others
-            .ahead_of(route)
-            .into_iter()
-            .filter(|other| self.groups[&other.index] != group && !other.is_keyless())
-            .map(describe_requests)
-            .collect()
-    }
+/// Describes the routes that are tried before `route`, match some of its requests, and have other
+/// rules. Adding such a route changes the IDs of the requests that it takes from `route`.
+///
+/// A [keyless route](super::keyless) is left out, because it takes no request that has an ID.
+fn overlapping_routes(route: &Route, by_rules: &Groups<'_>) -> BTreeSet<String> {
+    let ahead = by_rules.ahead_of(route).into_iter();
+    ahead
+        .filter(|other| !other.is_keyless())
+        .map(describe_requests)
+        .collect()
 }
 
 /// Describes the requests that match `route`, as in `PATCH,POST api.example/orders (any case)`.
@@ -392,9 +349,9 @@ impl IdSettings {
             expanded: Some(table.expansions.stored_names.clone()),
         };
 
-        let analysis = Analysis::new(table);
+        let by_rules = Groups::new(&Vec::from_iter(table.all()), rules_of);
         for route in &table.routes {
-            settings.add_route(route, &analysis);
+            settings.add_route(route, &by_rules);
         }
 
         // This comes last, so that the kind of a route does not depend on how a value is written.
@@ -485,10 +442,10 @@ impl IdSettings {
         }
     }
 
-    fn add_route(&mut self, route: &Route, analysis: &Analysis<'_>) {
+    fn add_route(&mut self, route: &Route, by_rules: &Groups<'_>) {
         let name = route.name.to_string();
         if !route.is_enforcing() {
-            self.unprotected.insert(name, matcher_of(route, analysis));
+            self.unprotected.insert(name, matcher_of(route, by_rules));
             return;
         }
 
@@ -496,7 +453,7 @@ impl IdSettings {
         if rules == self.defaults {
             self.like_defaults.insert(name);
         } else {
-            let matcher = matcher_of(route, analysis);
+            let matcher = matcher_of(route, by_rules);
             self.routes.insert(name, RouteSettings { matcher, rules });
         }
     }

@@ -7,10 +7,12 @@
 //!
 //! The analysis covers one reading of a path. It does not compare the two readings of `%2F`.
 
+mod groups;
 mod index;
 
 use http::Method;
 
+pub(super) use self::groups::Groups;
 use self::index::Index;
 use super::{HostPattern, Matcher, Route, RouteTable};
 use crate::idempotency::policy::{Written, condition::Condition};
