@@ -460,6 +460,59 @@ key = {{ required = true, max_length = 40 }}
     );
 }
 
+/// Returns the digests of a file in which each variable ends with `suffix`.
+fn protection(store: &str, suffix: &str) -> String {
+    let text = r#"
+upstream.url = "http://127.0.0.1:9000"
+STORE
+defaults.key.header = "${H:-hSUFFIX}"
+[[route]]
+name = "a"
+path = "/{id}/${P:-pSUFFIX}"
+host = "${O:-oSUFFIX}"
+when = ["query:t=${Q:-qSUFFIX}"]
+scope = ["forward-auth"]
+forward_auth = { request = "GET /me?t=${R:-rSUFFIX}", identity = "json:/${I:-iSUFFIX}" }
+caller_headers.from_body.X-Token = "json:/${T:-tSUFFIX}"
+[[route]]
+name = "b"
+path = "/b"
+mode = "shadow"
+when = ["header:${W:-wSUFFIX}"]
+scope = ["header:${S:-sSUFFIX}"]
+key.sources = ["request-hash"]
+"#;
+    let text = text.replace("STORE", store).replace("SUFFIX", suffix);
+    let settings = load_text(&text).unwrap().settings;
+
+    let protection = settings.routes.protection(&settings.store.hash_key);
+    serde_json::json!([protection.table, protection.routes]).to_string()
+}
+
+#[test]
+fn protection_digests_are_frozen_and_depend_on_variables_only_with_a_hash_key() {
+    let with_key = format!("store.hash_key = \"{}\"", "A".repeat(43));
+
+    assert_eq!(
+        protection("", "1"),
+        concat!(
+            r#"[{"hash_key":"","defaults":"487c505f","#,
+            r#""digest":"9631d350a8d096224278536300875046"},[{"ids":"389efb74","#,
+            r#""requests":"73a35bf5"},{"ids":"ff29fa54"},{"requests":"99e1a569"}]]"#
+        )
+    );
+    assert_eq!(protection("", "2"), protection("", "1"));
+    assert_eq!(
+        protection(&with_key, "1"),
+        concat!(
+            r#"[{"hash_key":"0f1f20b4fa276493","defaults":"a5eec006","#,
+            r#""digest":"293bf7828b4ea769c37f73713b7459f9"},[{"ids":"3db33bf5","#,
+            r#""requests":"ca747c50"},{"ids":"352976dd"},{"requests":"cba1ac0b"}]]"#
+        )
+    );
+    assert_ne!(protection(&with_key, "2"), protection(&with_key, "1"));
+}
+
 #[test]
 fn stored_names_of_text_settings_are_frozen() {
     let text = r#"

@@ -28,7 +28,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Matcher, Route, RouteTable, overlap::Groups};
+use super::{Expansions, Matcher, Route, RouteTable, overlap::Groups};
 use crate::idempotency::{
     HashKey, Policy,
     identity::digest::Digest,
@@ -97,7 +97,7 @@ fn changed_names<'v>(old: &'v Values, new: &'v Values) -> BTreeSet<&'v str> {
 ///
 /// The patterns name every field, so that a new one does not compile until somebody has decided
 /// whether it can change an ID. If it can, see "Changing a format" in `docs/upgrading.md`.
-fn rules_of(route: &Route) -> Values {
+pub(super) fn rules_of(route: &Route) -> Values {
     let Policy {
         key,
         scope,
@@ -155,6 +155,23 @@ fn rules_of(route: &Route) -> Values {
     // fingerprint causes a 422, not a second execution.
     if key.has_request_hash() {
         add_fingerprint(&mut rules, fingerprint);
+    }
+    rules
+}
+
+/// Like [`rules_of`], but the result does not depend on any value of `${…}`.
+pub(super) fn rules_without_secrets(route: &Route, expansions: &Expansions) -> Values {
+    let mut rules = rules_of(route);
+
+    // Only the request is known as the file has it, so the other settings are left out.
+    rules.retain(|name, _| !expansions.stored_names.contains(name));
+    if let Some(auth) = &route.policy.scope.forward_auth {
+        set(&mut rules, REQUEST, [&auth.request]);
+    }
+
+    // The fingerprint also covers the headers in `when`.
+    if let Some(headers) = rules.get_mut("fingerprint.headers") {
+        *headers = sorted(headers.iter().map(|header| expansions.name(header)));
     }
     rules
 }
@@ -486,11 +503,13 @@ impl IdSettings {
 
     /// Returns whether `old` has a `store.hash_key` and these settings have none.
     pub fn drops_hash_key(&self, old: &Self) -> bool {
-        old.has_hash_key() && !self.has_hash_key()
+        old.hash_key_id().is_some() && self.hash_key_id().is_none()
     }
 
-    fn has_hash_key(&self) -> bool {
-        !get(&self.store, "hash_key").is_empty()
+    /// Returns the public ID of `store.hash_key`, if there is one.
+    pub fn hash_key_id(&self) -> Option<&str> {
+        let stored = get(&self.store, "hash_key").first()?;
+        Some(stored.trim_prefix(DIGEST_PREFIX))
     }
 
     /// Describes each difference from `old` that can change a record ID, naming the route and the

@@ -117,6 +117,17 @@ impl<'t> Overlaps<'t> {
         route.receives(method) && !lists(&self.hiding(route, requests), method)
     }
 
+    /// Returns the first route after `route` that matches all of its requests, whatever their
+    /// methods.
+    pub(super) fn next_covering(&self, route: &Route) -> Option<&'t Route> {
+        let both = [&route.matcher; 2];
+
+        let candidates = self.index.may_cover(both).into_iter();
+        candidates
+            .filter(|later| route.precedes(later) && later.matcher.covers(both))
+            .min_by(|one, other| one.compare_order(other))
+    }
+
     /// Returns the routes that hide `route` from `requests`, each for its own methods.
     fn hiding(&self, route: &Route, requests: &Matcher) -> Vec<&'t Route> {
         let both = [&route.matcher, requests];

@@ -272,6 +272,24 @@ impl PathTemplate {
         &self.source
     }
 
+    /// Returns the template in canonical form, and without the names of its parameters.
+    pub(super) fn normalized(&self, case: Case) -> String {
+        let mut text = String::new();
+        for segment in &self.segments {
+            text += &match segment {
+                Segment::Literal(literal) => format!("/{}", literal.get(case)),
+                Segment::Parameter(Parameter { prefix, suffix, .. }) => {
+                    format!("/{}{{}}{}", prefix.get(case), suffix.get(case))
+                }
+            };
+        }
+
+        if self.has_rest {
+            text += "/{*}";
+        }
+        text
+    }
+
     /// Returns whether the [canonical] form of a request path matches, with regard to case.
     pub fn matches_path(&self, path: &str) -> bool {
         self.matches(&canonical(path), Case::Sensitive)

@@ -148,6 +148,11 @@ impl Keyring {
         self.0.iter().flatten()
     }
 
+    /// Returns the public ID of each entry in order, or `None` for plaintext.
+    pub fn ids(&self) -> impl Iterator<Item = Option<KeyId>> {
+        self.0.iter().map(|key| key.as_ref().map(StoreKey::id))
+    }
+
     /// Returns whether unencrypted records are accepted.
     pub fn allows_plaintext(&self) -> bool {
         self.0.contains(&None)

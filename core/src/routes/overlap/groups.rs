@@ -11,7 +11,7 @@ pub(in crate::routes) struct Groups<'t> {
     /// The number of each route's group, by the route's index.
     numbers: BTreeMap<usize, usize>,
     largest: usize,
-    all: Overlaps<'t>,
+    pub(in crate::routes) all: Overlaps<'t>,
     /// Most routes are in the largest group, and need to be compared only with these.
     outside_largest: Overlaps<'t>,
 }
@@ -44,6 +44,15 @@ impl<'t> Groups<'t> {
     /// Returns the routes of other groups that [take requests from](Overlaps::ahead_of) `route`.
     pub(in crate::routes) fn ahead_of(&self, route: &Route) -> Vec<&'t Route> {
         self.in_other_groups(route, |overlaps| overlaps.ahead_of(route))
+    }
+
+    /// Returns the routes of other groups from which `route` takes requests.
+    pub(in crate::routes) fn behind(&self, route: &Route) -> Vec<&'t Route> {
+        self.in_other_groups(route, |overlaps| {
+            let mut behind = overlaps.index.may_overlap(&route.matcher);
+            behind.retain(|other| route.takes_requests_from(other));
+            behind
+        })
     }
 
     fn in_other_groups(
