@@ -49,19 +49,27 @@ pub(super) fn describe(old: &Settings, new: &Settings, mut keys: BTreeSet<Key>) 
 
 /// Returns the warning about requests that a reload has stopped protecting.
 pub(super) fn describe_loss(loss: &LostProtection<'_>) -> String {
-    let methods: Vec<_> = loss.methods.iter().map(|method| method.as_str()).collect();
-    let cause = if loss.to.policy.mode == Mode::Enforce {
-        "does not list the method".to_owned()
-    } else {
-        format!("is in {} mode", loss.to.policy.mode.as_str())
-    };
+    let LostProtection { from, to, methods } = loss;
+    let methods = Vec::from_iter(methods.iter().map(|method| method.as_str())).join(", ");
 
+    let cause = match (from.name == to.name, to.policy.mode) {
+        (true, Mode::Enforce) => ", because it no longer lists the method".to_owned(),
+        (true, mode @ (Mode::Shadow | Mode::Off)) => {
+            format!(", because it is now in {} mode", mode.as_str())
+        }
+        (false, Mode::Enforce) => format!(
+            " if they now go to route `{}`, which does not list the method",
+            to.name
+        ),
+        (false, mode @ (Mode::Shadow | Mode::Off)) => format!(
+            " if they now go to route `{}`, which is in {} mode",
+            to.name,
+            mode.as_str()
+        ),
+    };
     format!(
-        "{} requests of route `{}` lose their protection if they now go to route `{}`, which \
-         {cause}. Their retries execute again",
-        methods.join(", "),
-        loss.from.name,
-        loss.to.name
+        "{methods} requests of route `{}` lose their protection{cause}. Their retries execute again",
+        from.name
     )
 }
 

@@ -235,9 +235,10 @@ fn reload_warns_when_requests_lose_their_protection() {
     let builder = Proxy::builder(&Upstream::payments());
     let proxy = builder.start();
 
-    let in_shadow = Some("route `orders`, which is in shadow mode");
+    let to_other_route = Some("if they now go to route `orders`, which is in shadow mode");
+    let in_shadow = Some("route `orders` lose their protection, because it is now in shadow mode");
     for (config, cause) in [
-        (orders(&builder, &[SHADOW]), in_shadow),
+        (orders(&builder, &[SHADOW]), to_other_route),
         (orders(&builder, &[SHADOW]), None),
         (orders(&builder, &[]), None),
         (orders(&builder, &[SHADOW]), in_shadow),
