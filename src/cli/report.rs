@@ -3,6 +3,7 @@
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
+    num::NonZeroUsize,
 };
 
 use serde_json::json;
@@ -37,6 +38,13 @@ pub(super) struct Args {
     #[arg(long)]
     check: bool,
 
+    /// With --check, also exit with 1 if fewer than N instances share this store and namespace
+    ///
+    /// The count includes this instance, and no draining one. An instance that was killed still
+    /// counts for up to 40 seconds.
+    #[arg(long, value_name = "N", requires = "check")]
+    instances: Option<NonZeroUsize>,
+
     /// Output format
     #[arg(long, value_enum, default_value = "text")]
     format: Format,
@@ -50,14 +58,39 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
         Format::Json => output::print_json(&json!(report)),
     };
 
-    let failed = report.findings.iter().filter(|finding| finding.fails_check);
-    let kinds: BTreeSet<_> = failed.map(|finding| finding.kind.as_str()).collect();
-    if args.check && !kinds.is_empty() {
-        let count = pluralize(kinds.len(), "problem");
-        let kinds = Vec::from_iter(kinds).join(", ");
-        return Err(CliError::failed(format!("{count} found: {kinds}")));
+    if !args.check {
+        return Ok(printed);
+    }
+
+    let shortage = args.instances.and_then(|count| shortage(&report, count));
+    let failures = Vec::from_iter(problems(&report).into_iter().chain(shortage));
+    if !failures.is_empty() {
+        return Err(CliError::failed(failures.join("; ")));
     }
     Ok(printed)
+}
+
+/// Names the kinds of the findings that fail `--check`, if there are any.
+fn problems(report: &Report) -> Option<String> {
+    let failed = report.findings.iter().filter(|finding| finding.fails_check);
+    let kinds: BTreeSet<_> = failed.map(|finding| finding.kind.as_str()).collect();
+
+    let count = pluralize(kinds.len(), "problem");
+    let kinds = Vec::from_iter(kinds).join(", ");
+    (!kinds.is_empty()).then(|| format!("{count} found: {kinds}"))
+}
+
+/// Says how many instances are serving, if they are fewer than `expected`.
+fn shortage(report: &Report, expected: NonZeroUsize) -> Option<String> {
+    let serving = report.instances.iter().filter(|one| !one.draining).count();
+
+    (serving < expected.get()).then(|| {
+        format!(
+            "found {serving} of {}; a missing one is stopped, draining, or has another `store.url` \
+             or `store.namespace`, in which case retries can execute again",
+            pluralize(expected.get(), "instance")
+        )
+    })
 }
 
 fn render(report: &Report) -> String {
