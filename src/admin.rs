@@ -47,6 +47,7 @@ use serde_json::{Value, json};
 use tokio::{
     net::TcpListener,
     sync::{Notify, Semaphore, mpsc, oneshot},
+    time::Instant,
 };
 
 use self::{
@@ -134,8 +135,9 @@ pub(crate) struct ReloadRequest {
     pub(crate) reply: oneshot::Sender<Result<Reloaded, String>>,
 }
 
-/// Builds the report from the results that need a reply from the store.
-pub(crate) type MakeReport = Box<dyn Fn(Checks, StatusRead) -> Report + Send + Sync>;
+/// Builds the report from the results that need a reply from the store, and the time before it was
+/// asked.
+pub(crate) type MakeReport = Box<dyn Fn(Checks, StatusRead, Instant) -> Report + Send + Sync>;
 
 pub(crate) struct Admin {
     auth: Arc<Auth>,
@@ -433,8 +435,9 @@ async fn report(State(admin): State<Arc<Admin>>) -> Json<Report> {
         Checks { failed, unknown }
     };
 
+    let read_at = Instant::now();
     let (checks, statuses) = tokio::join!(checks, admin.store.read_statuses(store::STATUS_TIMEOUT));
-    Json((admin.report)(checks, statuses))
+    Json((admin.report)(checks, statuses, read_at))
 }
 
 async fn not_found() -> ApiError {

@@ -6,6 +6,7 @@ mod control_loop;
 pub(crate) mod doctor;
 mod error;
 mod fd_limit;
+mod peers;
 mod reload;
 pub(crate) mod sample_probe;
 mod scrape_metrics;
@@ -21,8 +22,8 @@ use std::{
 use tokio::{net::TcpListener, sync::mpsc, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
 
-use self::status::StatusWriter;
 pub(crate) use self::{control_loop::run, error::AppError};
+use self::{peers::OwnInstance, status::StatusWriter};
 use crate::{
     admin::{Admin, ReloadRequest},
     config::{Diagnostic, Revision, Settings, Severity},
@@ -106,7 +107,8 @@ impl Resources {
             .as_ref()
             .and_then(|listener| listener.local_addr().ok());
 
-        let id_check = start_store_checks(&store, settings, permission, metrics).await?;
+        let address = proxy_listener.local_address();
+        let id_check = start_store_checks(&store, settings, address, permission, metrics).await?;
 
         Ok(Self {
             memory,
@@ -169,10 +171,11 @@ async fn bind_admin(listen: Option<&str>) -> Result<Option<TcpListener>, AppErro
 }
 
 /// Starts the health checks of `store`, compares its ID settings with `settings`, and registers its
-/// metrics.
+/// metrics. `address` is the proxy's.
 async fn start_store_checks(
     store: &Arc<Store>,
     settings: &Settings,
+    address: &str,
     permission: ChangePermission,
     metrics: &Arc<Metrics>,
 ) -> Result<IdCheck, AppError> {
@@ -180,9 +183,22 @@ async fn start_store_checks(
     let store_metrics = metrics.register_store(backend);
     store.start_health_checks(store_metrics).await;
 
-    let id_check = IdCheck::start(Arc::clone(store), settings.id_settings(), permission)
-        .await
-        .map_err(AppError::ConfigChanged)?;
+    let own = OwnInstance {
+        store,
+        settings,
+        address,
+    };
+    let started = IdCheck::start(Arc::clone(store), settings.id_settings(), permission).await;
+    let (id_check, warning) = match started {
+        Ok(started) => started,
+        Err(mut mismatch) => {
+            own.name_peer(&mut mismatch).await;
+            return Err(AppError::ConfigChanged(mismatch));
+        }
+    };
+    if let Some(warning) = warning {
+        own.log(warning).await;
+    }
 
     scrape_metrics::register_store(metrics, store);
     scrape_metrics::register_store_id(metrics, store, backend);
@@ -268,7 +284,7 @@ impl App {
         // Build the admin API and the sources of its metrics.
         scrape_metrics::register_report(&metrics, &proxy);
         let address = proxy_listener.local_address().to_owned();
-        let reporter = Reporter::new(proxy, &address);
+        let reporter = Reporter::new(proxy, &address, &settings.store.keys);
         let unknown = unresolved::spawn_watcher(
             Arc::clone(&store),
             settings.store.timeout,
@@ -281,7 +297,9 @@ impl App {
             shutdown.clone(),
             reloads,
             Arc::clone(&metrics),
-            Box::new(move |checks, statuses| admin_reporter.report(checks, statuses)),
+            Box::new(move |checks, statuses, read_at| {
+                admin_reporter.report(checks, statuses, read_at)
+            }),
             unknown,
         );
         admin.apply_settings(&settings.admin);

@@ -36,7 +36,7 @@ use oncegate_core::{
         identity::parts::{ComparedParts, PartsKey},
         policy::Mode,
     },
-    routes::{Route, RouteDigests, RouteTable},
+    routes::{ProtectionDigests, Route, RouteDigests, RouteTable},
 };
 use tokio_util::task::TaskTracker;
 
@@ -145,6 +145,7 @@ pub struct ConfigSnapshot {
     /// The [default mode](RouteTable::default_mode) of `routes`.
     pub(crate) default_mode: Mode,
     digests: OnceLock<RouteDigests>,
+    protection: OnceLock<ProtectionDigests>,
     /// The upstream client and its connection pool.
     pub upstream: Arc<Upstream>,
     /// A client for each entry of [`Settings::lookup_services`]. Only probes use them.
@@ -212,6 +213,7 @@ impl ConfigSnapshot {
             usage: routes.all().map(|_| Arc::default()).collect(),
             default_mode: routes.default_mode(),
             digests: OnceLock::new(),
+            protection: OnceLock::new(),
             lookup_services,
             settings,
             routes,
@@ -232,7 +234,12 @@ impl ConfigSnapshot {
         self.digests.get_or_init(|| self.routes.digests(key))
     }
 
-    /// Returns the mode by which instances are compared, both in statuses and by the alert.
+    /// Like [`Self::digests`], for what the routes protect.
+    pub(crate) fn protection(&self, key: &HashKey) -> &ProtectionDigests {
+        self.protection.get_or_init(|| self.routes.protection(key))
+    }
+
+    /// Returns the mode by which instances are compared, both in statuses and in metrics.
     pub(crate) fn compared_mode(&self, route: &Route) -> Mode {
         match route.template() {
             Some(_) => route.active_mode(),

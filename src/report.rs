@@ -34,7 +34,7 @@ use oncegate_core::{
 pub(crate) use self::{
     checks::{Checks, FailedCheck},
     document::Report,
-    instances::{Instances, name_list},
+    instances::Instances,
     reporter::Reporter,
 };
 use self::{counts::Counts, status::Status, traffic::Traffic};
@@ -97,12 +97,13 @@ impl<'a> Instance<'a> {
     }
 }
 
-/// Returns the metrics that show each route's mode, and [`Traffic::is_failing`].
+/// Returns the metrics that show each route's mode, what instances compare, and
+/// [`Traffic::is_failing`].
 pub(crate) fn samples(proxy: &Proxy) -> Vec<Sample> {
     let config = proxy.config.load();
     let traffic = Traffic::read(&config, timestamp::now());
 
-    let mut samples = Vec::new();
+    let mut samples = protection_samples(proxy, &config);
     for (route, traffic) in config.routes.all().zip(traffic) {
         let help = "The route's current mode; always 1";
         let mode = Sample::gauge("oncegate_route_mode", help, 1.0)
@@ -121,6 +122,29 @@ pub(crate) fn samples(proxy: &Proxy) -> Vec<Sample> {
         let counter = Sample::counter("oncegate_failed_requests", help, failures as f64);
 
         samples.extend([gauge, counter].map(|sample| sample.with_label("route", traffic.route)));
+    }
+    samples
+}
+
+/// Returns one digest for all that enforces, and one for each route in shadow mode.
+fn protection_samples(proxy: &Proxy, config: &ConfigSnapshot) -> Vec<Sample> {
+    let protection = config.protection(&proxy.hash_key);
+    let sample = |route: &str, digest: &str| {
+        let help = "Digest of the settings in which the instances of one API must agree; always 1";
+        Sample::gauge("oncegate_protection_info", help, 1.0)
+            .with_label("route", route)
+            .with_label("digest", digest)
+    };
+
+    let mut samples = vec![sample("", &protection.table.digest)];
+    for route in config.routes.all() {
+        if config.compared_mode(route) == Mode::Shadow {
+            let ids = protection.routes[route.index].ids.as_ref();
+            samples.push(sample(
+                &route.name.0,
+                ids.unwrap_or(&protection.table.defaults),
+            ));
+        }
     }
     samples
 }

@@ -245,35 +245,25 @@ groups:
           description: "A retry that reaches an instance with another store executes again. Merge the stores (docs/guides/migrate.md), and then give all instances the same `store.url` and `store.namespace`. The label `id` of oncegate_store_info shows which of them differ."
           runbook: docs/troubleshooting.md#instances-use-different-stores
 
-      # This counts the instances of one store that enforce a route, and fires unless that is none or all of them. A
-      # missing route has the mode of `[defaults]`. So the second sum counts the instances whose `[defaults]` enforces,
-      # and the first corrects that by 1 or -1 for each instance on which the route differs from `[defaults]`.
-      - alert: OncegateModesDiffer
+      # This counts the digests among the instances of one store. A store has no ID until a route enforces, so the `or`
+      # keeps the instances without one.
+      - alert: OncegateInstancesDiffer
         expr: >-
-          0 < (
-            sum by (job, id, route) (
-              (
-                (oncegate_route_mode{mode="enforce"} or 0 * oncegate_route_mode)
-                - on (job, instance) group_left ()
-                (oncegate_route_mode{route="_defaults", mode="enforce"} or 0 * oncegate_route_mode{route="_defaults"})
+          max by (job, id) (
+            count by (job, id, route) (
+              count by (job, id, route, digest) (
+                oncegate_protection_info * on (job, instance) group_left (id) oncegate_store_info
+                or on (job, instance) oncegate_protection_info
               )
-              * on (job, instance) group_left (id) oncegate_store_info
             )
-            + on (job, id) group_left () sum by (job, id) (
-              (oncegate_route_mode{route="_defaults", mode="enforce"} or 0 * oncegate_route_mode{route="_defaults"})
-              * on (job, instance) group_left (id) oncegate_store_info
-            )
-          )
-          < on (job, id) group_left () count by (job, id) (
-            oncegate_store_info and on (job, instance) oncegate_route_mode{route="_defaults"}
-          )
+          ) > 1
         for: 10m
         labels:
           severity: page
         annotations:
-          summary: "Only some instances of {{ $labels.job }} enforce route {{ $labels.route }}"
-          description: "A retry that reaches an instance that does not enforce executes again. Run `oncegate report`, which names the instances, and give them the same routes. Two APIs need two values of `store.namespace`, but read docs/guides/configuration-changes.md first."
-          runbook: docs/troubleshooting.md#instances-have-different-modes
+          summary: "The instances of {{ $labels.job }} differ in their ID settings, or in what they protect"
+          description: "A retry that reaches another instance executes again. Run `oncegate report`, which says what differs on which instances, and see docs/guides/several-instances.md before you change them."
+          runbook: docs/troubleshooting.md#instances-differ
 
       - alert: OncegateBypassInUse
         expr: sum by (job, instance, route) (increase(oncegate_bypassed_requests_total[5m])) > 0

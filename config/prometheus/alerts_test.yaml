@@ -729,148 +729,115 @@ tests:
         alertname: OncegateStoresDiffer
         exp_alerts: []
 
-  # A reload reaches the second instance late. Shadow and off are alike, because neither enforces.
+  # A reload reaches the second instance late.
   - interval: 1m
     input_series:
       - series: 'oncegate_store_info{job="oncegate",instance="proxy-1",backend="redis",id="aaaa"}'
         values: '1x20'
-      - series: 'oncegate_route_mode{job="oncegate",instance="proxy-1",route="pay",mode="enforce"}'
-        values: '1x20'
-      - series: 'oncegate_route_mode{job="oncegate",instance="proxy-1",route="_defaults",mode="shadow"}'
+      - series: 'oncegate_protection_info{job="oncegate",instance="proxy-1",digest="11"}'
         values: '1x20'
       - series: 'oncegate_store_info{job="oncegate",instance="proxy-2",backend="redis",id="aaaa"}'
         values: '1x20'
-      - series: 'oncegate_route_mode{job="oncegate",instance="proxy-2",route="pay",mode="shadow"}'
+      - series: 'oncegate_protection_info{job="oncegate",instance="proxy-2",digest="22"}'
         values: '1x12 stale'
-      - series: 'oncegate_route_mode{job="oncegate",instance="proxy-2",route="pay",mode="enforce"}'
+      - series: 'oncegate_protection_info{job="oncegate",instance="proxy-2",digest="11"}'
         values: '_x13 1x7'
-      - series: 'oncegate_route_mode{job="oncegate",instance="proxy-2",route="_defaults",mode="off"}'
-        values: '1x20'
     alert_rule_test:
       - eval_time: 9m
-        alertname: OncegateModesDiffer
+        alertname: OncegateInstancesDiffer
         exp_alerts: []
       - eval_time: 11m
-        alertname: OncegateModesDiffer
+        alertname: OncegateInstancesDiffer
         exp_alerts:
           - exp_labels:
               job: oncegate
               id: aaaa
-              route: pay
               severity: page
             exp_annotations:
-              summary: "Only some instances of oncegate enforce route pay"
-              description: "A retry that reaches an instance that does not enforce executes again. Run `oncegate report`, which names the instances, and give them the same routes. Two APIs need two values of `store.namespace`, but read docs/guides/configuration-changes.md first."
-              runbook: docs/troubleshooting.md#instances-have-different-modes
+              summary: "The instances of oncegate differ in their ID settings, or in what they protect"
+              description: "A retry that reaches another instance executes again. Run `oncegate report`, which says what differs on which instances, and see docs/guides/several-instances.md before you change them."
+              runbook: docs/troubleshooting.md#instances-differ
       - eval_time: 14m
-        alertname: OncegateModesDiffer
+        alertname: OncegateInstancesDiffer
         exp_alerts: []
 
-  # A missing route has the mode of a `[defaults]` that does not enforce.
+  # Nothing enforces, so the store has no ID. Other hash keys change every digest, but fire only one alert.
+  - interval: 1m
+    input_series:
+      - series: 'oncegate_protection_info{job="oncegate",instance="proxy-1",digest="11"}'
+        values: '1x20'
+      - series: 'oncegate_protection_info{job="oncegate",instance="proxy-1",route="pay",digest="33"}'
+        values: '1x20'
+      - series: 'oncegate_protection_info{job="oncegate",instance="proxy-2",digest="22"}'
+        values: '1x20'
+      - series: 'oncegate_protection_info{job="oncegate",instance="proxy-2",route="pay",digest="44"}'
+        values: '1x20'
+    alert_rule_test:
+      - eval_time: 11m
+        alertname: OncegateInstancesDiffer
+        exp_alerts:
+          - exp_labels:
+              job: oncegate
+              severity: page
+            exp_annotations:
+              summary: "The instances of oncegate differ in their ID settings, or in what they protect"
+              description: "A retry that reaches another instance executes again. Run `oncegate report`, which says what differs on which instances, and see docs/guides/several-instances.md before you change them."
+              runbook: docs/troubleshooting.md#instances-differ
+
+  # Only a route in shadow mode has other ID settings.
   - interval: 1m
     input_series:
       - series: 'oncegate_store_info{job="oncegate",instance="proxy-1",backend="redis",id="aaaa"}'
         values: '1x20'
-      - series: 'oncegate_route_mode{job="oncegate",instance="proxy-1",route="pay",mode="enforce"}'
+      - series: 'oncegate_protection_info{job="oncegate",instance="proxy-1",digest="11"}'
         values: '1x20'
-      - series: 'oncegate_route_mode{job="oncegate",instance="proxy-1",route="mail",mode="off"}'
-        values: '1x20'
-      - series: 'oncegate_route_mode{job="oncegate",instance="proxy-1",route="_defaults",mode="shadow"}'
+      - series: 'oncegate_protection_info{job="oncegate",instance="proxy-1",route="pay",digest="33"}'
         values: '1x20'
       - series: 'oncegate_store_info{job="oncegate",instance="proxy-2",backend="redis",id="aaaa"}'
         values: '1x20'
-      - series: 'oncegate_route_mode{job="oncegate",instance="proxy-2",route="_defaults",mode="shadow"}'
+      - series: 'oncegate_protection_info{job="oncegate",instance="proxy-2",digest="11"}'
+        values: '1x20'
+      - series: 'oncegate_protection_info{job="oncegate",instance="proxy-2",route="pay",digest="44"}'
         values: '1x20'
     alert_rule_test:
       - eval_time: 11m
-        alertname: OncegateModesDiffer
+        alertname: OncegateInstancesDiffer
         exp_alerts:
           - exp_labels:
               job: oncegate
               id: aaaa
-              route: pay
               severity: page
             exp_annotations:
-              summary: "Only some instances of oncegate enforce route pay"
-              description: "A retry that reaches an instance that does not enforce executes again. Run `oncegate report`, which names the instances, and give them the same routes. Two APIs need two values of `store.namespace`, but read docs/guides/configuration-changes.md first."
-              runbook: docs/troubleshooting.md#instances-have-different-modes
+              summary: "The instances of oncegate differ in their ID settings, or in what they protect"
+              description: "A retry that reaches another instance executes again. Run `oncegate report`, which says what differs on which instances, and see docs/guides/several-instances.md before you change them."
+              runbook: docs/troubleshooting.md#instances-differ
 
-  # A missing route has the mode of a `[defaults]` that enforces.
+  # A new route in shadow mode, an older build, another store, and a copy of the store in another job do not count.
   - interval: 1m
     input_series:
       - series: 'oncegate_store_info{job="oncegate",instance="proxy-1",backend="redis",id="aaaa"}'
         values: '1x20'
-      - series: 'oncegate_route_mode{job="oncegate",instance="proxy-1",route="pay",mode="enforce"}'
+      - series: 'oncegate_protection_info{job="oncegate",instance="proxy-1",digest="11"}'
         values: '1x20'
-      - series: 'oncegate_route_mode{job="oncegate",instance="proxy-1",route="mail",mode="off"}'
-        values: '1x20'
-      - series: 'oncegate_route_mode{job="oncegate",instance="proxy-1",route="_defaults",mode="enforce"}'
+      - series: 'oncegate_protection_info{job="oncegate",instance="proxy-1",route="pay",digest="33"}'
         values: '1x20'
       - series: 'oncegate_store_info{job="oncegate",instance="proxy-2",backend="redis",id="aaaa"}'
         values: '1x20'
-      - series: 'oncegate_route_mode{job="oncegate",instance="proxy-2",route="_defaults",mode="enforce"}'
-        values: '1x20'
-    alert_rule_test:
-      - eval_time: 11m
-        alertname: OncegateModesDiffer
-        exp_alerts:
-          - exp_labels:
-              job: oncegate
-              id: aaaa
-              route: mail
-              severity: page
-            exp_annotations:
-              summary: "Only some instances of oncegate enforce route mail"
-              description: "A retry that reaches an instance that does not enforce executes again. Run `oncegate report`, which names the instances, and give them the same routes. Two APIs need two values of `store.namespace`, but read docs/guides/configuration-changes.md first."
-              runbook: docs/troubleshooting.md#instances-have-different-modes
-
-  # Both instances enforce `pay`, one of them through `[defaults]`.
-  - interval: 1m
-    input_series:
-      - series: 'oncegate_store_info{job="oncegate",instance="proxy-1",backend="redis",id="aaaa"}'
-        values: '1x20'
-      - series: 'oncegate_route_mode{job="oncegate",instance="proxy-1",route="pay",mode="enforce"}'
-        values: '1x20'
-      - series: 'oncegate_route_mode{job="oncegate",instance="proxy-1",route="_defaults",mode="shadow"}'
-        values: '1x20'
-      - series: 'oncegate_store_info{job="oncegate",instance="proxy-2",backend="redis",id="aaaa"}'
-        values: '1x20'
-      - series: 'oncegate_route_mode{job="oncegate",instance="proxy-2",route="_defaults",mode="enforce"}'
-        values: '1x20'
-    alert_rule_test:
-      - eval_time: 11m
-        alertname: OncegateModesDiffer
-        exp_alerts:
-          - exp_labels:
-              job: oncegate
-              id: aaaa
-              route: _defaults
-              severity: page
-            exp_annotations:
-              summary: "Only some instances of oncegate enforce route _defaults"
-              description: "A retry that reaches an instance that does not enforce executes again. Run `oncegate report`, which names the instances, and give them the same routes. Two APIs need two values of `store.namespace`, but read docs/guides/configuration-changes.md first."
-              runbook: docs/troubleshooting.md#instances-have-different-modes
-
-  # An older build, another store, and a restored copy of the store in another job do not count.
-  - interval: 1m
-    input_series:
-      - series: 'oncegate_store_info{job="oncegate",instance="proxy-1",backend="redis",id="aaaa"}'
-        values: '1x20'
-      - series: 'oncegate_route_mode{job="oncegate",instance="proxy-1",route="_defaults",mode="enforce"}'
+      - series: 'oncegate_protection_info{job="oncegate",instance="proxy-2",digest="11"}'
         values: '1x20'
       - series: 'oncegate_store_info{job="oncegate",instance="older",backend="redis",id="aaaa"}'
         values: '1x20'
       - series: 'oncegate_store_info{job="oncegate",instance="other-api",backend="redis",id="bbbb"}'
         values: '1x20'
-      - series: 'oncegate_route_mode{job="oncegate",instance="other-api",route="_defaults",mode="shadow"}'
+      - series: 'oncegate_protection_info{job="oncegate",instance="other-api",digest="22"}'
         values: '1x20'
       - series: 'oncegate_store_info{job="staging",instance="copy",backend="redis",id="aaaa"}'
         values: '1x20'
-      - series: 'oncegate_route_mode{job="staging",instance="copy",route="_defaults",mode="shadow"}'
+      - series: 'oncegate_protection_info{job="staging",instance="copy",digest="22"}'
         values: '1x20'
     alert_rule_test:
       - eval_time: 11m
-        alertname: OncegateModesDiffer
+        alertname: OncegateInstancesDiffer
         exp_alerts: []
 
   - interval: 1m

@@ -49,7 +49,7 @@ impl Fixture {
             shutdown.clone(),
             reloads,
             Metrics::new(),
-            Box::new(|_, _| Report::default()),
+            Box::new(|_, _, _| Report::default()),
             LatestCount::default(),
         );
         admin.apply_settings(&settings_with_token(token));

@@ -21,7 +21,7 @@ use crate::{
     config::{ConfigSource, LoadedConfig},
     failpoint,
     runtime::{shutdown::Phase, workers::Workers},
-    store::checks::id_settings::{ChangePermission, IdCheck, Mismatch},
+    store::checks::id_settings::{ChangePermission, IdCheck, Mismatch, Warning},
     telemetry::log::Log,
     tls,
 };
@@ -37,8 +37,9 @@ enum Event {
     ReloadRequested(ReloadRequest),
     /// The files named in `server.tls` hold a new, valid certificate.
     CertificateChanged(tls::server::Server),
-    /// A store that was unreachable at startup has other ID settings than this instance.
-    IdSettingsDiffer(Mismatch),
+    /// A store that was unreachable at startup has answered, and its ID settings cause a warning or
+    /// differ from those of this instance.
+    IdSettingsCompared(Result<Warning, Mismatch>),
     /// The proxy has stopped, or has failed to stop in time.
     ProxyEnded(Result<(), AppError>),
 }
@@ -147,9 +148,13 @@ impl ControlLoop {
                 Event::DrainRequested => self.start_draining(),
                 Event::ReloadRequested(request) => self.reload(Some(request)).await,
                 Event::CertificateChanged(tls_server) => self.app.replace_certificate(tls_server),
-                Event::IdSettingsDiffer(mismatch) => {
-                    self.mismatch = Some(mismatch);
+                Event::IdSettingsCompared(Ok(warning)) => {
+                    self.app.own_instance().log(warning).await
+                }
+                Event::IdSettingsCompared(Err(mut mismatch)) => {
                     self.start_draining();
+                    self.app.own_instance().name_peer(&mut mismatch).await;
+                    self.mismatch = Some(mismatch);
                 }
                 Event::ProxyEnded(result) => return result,
             }
@@ -161,8 +166,8 @@ impl ControlLoop {
         tokio::select! {
             signal = self.signals.next() => Event::Signal(signal),
             new = self.certificates.changed(current_tls) => Event::CertificateChanged(new),
-            mismatch = self.id_check.watch(), if self.mismatch.is_none() => {
-                Event::IdSettingsDiffer(mismatch)
+            result = self.id_check.watch(), if self.mismatch.is_none() => {
+                Event::IdSettingsCompared(result)
             }
             () = self.admin.drain.notified() => Event::DrainRequested,
             Some(request) = self.reload_requests.recv() => Event::ReloadRequested(request),

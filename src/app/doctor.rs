@@ -24,11 +24,15 @@ use crate::{
     config::Settings,
     plural::pluralize,
     proxy::protect::forward_auth::stranger::{StrangerLookup, look_up_stranger},
-    report::{Instances, name_list},
+    report::Instances,
     runtime::descriptors,
     store::{
         self, Location,
-        checks::{encryption, id_settings, unresolved},
+        checks::{
+            encryption,
+            id_settings::{self, Peers},
+            unresolved,
+        },
         open,
     },
     telemetry::{log::with_sources, timestamp},
@@ -67,19 +71,24 @@ pub(crate) async fn run_checks(settings: &Settings) -> CheckResults {
         .all(|finding| finding.severity != CheckStatus::Unreachable);
     findings.extend(store_findings);
 
+    let instances = if is_store_reachable && settings.store.location.is_shared() {
+        Instances::decode(open::read_statuses(&settings.store).await)
+    } else {
+        Instances::default()
+    };
+    let peers = instances.peers(&settings.routes, &settings.store.hash_key);
+
     let mut is_store_new = false;
     if is_store_reachable && settings.store.location != Location::Memory {
         // `diagnose` reports what a start with these ID settings would do, given the stored ones.
         let own = settings.id_settings();
         let stored = open::read_settings(&settings.store).await;
         is_store_new = matches!(stored, Ok(None));
-        findings.extend(id_settings::diagnose(&own, stored));
+        findings.extend(id_settings::diagnose(&own, stored, &peers));
         findings.extend(encryption::diagnose(&settings.store).await);
         findings.extend(open::inspect_address(&settings.store).await);
     }
-    if is_store_reachable && settings.store.location.is_shared() {
-        findings.extend(check_instances(settings).await);
-    }
+    findings.extend(check_instances(instances, peers));
 
     for (section, validity) in certificates::configured(settings) {
         findings.push(check_certificate(section, validity));
@@ -94,25 +103,22 @@ pub(crate) async fn run_checks(settings: &Settings) -> CheckResults {
     }
 }
 
-/// Compares the live instances with each other, and with the routes in `settings`.
+/// Compares the live instances with each other, and then with the file.
 ///
 /// Nothing here is an error, or `oncegate doctor && oncegate reload` could not end a difference.
-async fn check_instances(settings: &Settings) -> Vec<Finding> {
+fn check_instances(instances: Instances, peers: Peers) -> Vec<Finding> {
     let check = "instances";
-    let instances = Instances::decode(open::read_statuses(&settings.store).await);
+    let count = instances.serving_count();
     let mut findings = Vec::new();
 
     if let Some(found) = instances.disagreement() {
+        // This file may be the wrong one, so no instance is blamed for lacking it.
         let message = format!("{} ({})", found.title, found.details.join("; "));
         let remedy = found.remedy.unwrap_or_default();
         findings.push(Finding::warning(check, message, remedy));
-    }
-
-    // With one instance, other routes only mean that the file is being checked before a reload.
-    let count = instances.serving_count();
-    if count > 1 {
-        let routes = settings.routes.digests(&settings.store.hash_key);
-        findings.push(match name_list(instances.without_routes(&routes)) {
+    } else if count > 1 {
+        // With one instance, other routes only mean that the file is being checked before a reload.
+        findings.push(match peers.with_other_settings {
             Some(names) => Finding::warning(
                 check,
                 format!("other routes than this file's run on {names}"),

@@ -43,6 +43,9 @@ impl App {
             self.revision.remove_known_overrides(diagnostics);
             log_diagnostics(diagnostics);
         }
+        if let Err(ReloadError::ConfigChanged(mismatch)) = &mut result {
+            self.own_instance().name_peer(mismatch).await;
+        }
         self.metrics.record_reload(result.is_ok());
         match &result {
             Ok(reloaded) => self.log_reloaded(source, reloaded),

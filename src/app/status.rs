@@ -74,15 +74,15 @@ impl StatusWriter {
     pub(super) async fn after_reload(self: Arc<Self>, reply: Option<&mut Reloaded>) {
         // As a task, a slow write still finishes after the answer.
         let update = tokio::spawn(Arc::clone(&self).update());
-        let deadline = Instant::now() + RELOAD_WAIT;
+        let started = Instant::now();
 
         if let Some(reply) = reply {
             let stored = self.store.read_statuses(RELOAD_WAIT).await;
-            let others = self.reporter.others(stored);
-            reply.other_instances = others.without_routes(&self.reporter.digests());
+            let others = self.reporter.others(stored, started);
+            reply.other_instances = self.reporter.with_other_routes(&others);
             reply.warnings.extend(others.gap);
         }
-        let _ = timeout_at(deadline, update).await;
+        let _ = timeout_at(started + RELOAD_WAIT, update).await;
     }
 
     /// Writes the status with the current results of the readiness checks.

@@ -1,6 +1,7 @@
 //! `oncegate keys`: manages records through the admin API, which validates and audits each change.
 
 mod batch;
+mod enforcement;
 mod list;
 mod missing_route;
 mod printer;

@@ -83,8 +83,20 @@ pub(crate) enum Severity {
 }
 
 /// The parties to a request, in the order in which it reaches them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    Serialize,
+    Deserialize,
+    JsonSchema,
+    strum::Display,
+    strum::EnumString,
+)]
 #[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
 pub(crate) enum Party {
     Clients,
     Oncegate,
@@ -97,6 +109,10 @@ pub(crate) struct RouteReport {
     pub(crate) name: String,
     #[schemars(with = "String", extend("enum" = ["enforce", "shadow", "off"]))]
     pub(crate) mode: Mode,
+    /// The first five instances that may not recognize the retries of this enforcing route, such as
+    /// those in shadow mode. It is absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) differs_on: Vec<String>,
     /// Whether people are shown the route. One that is off, or an idle `_defaults`, needs a
     /// finding of its own for that.
     pub(crate) listed: bool,

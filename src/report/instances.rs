@@ -1,29 +1,37 @@
 //! Compares the statuses of the live instances, and words what that shows.
 
-use std::{collections::BTreeSet, iter, time::Duration};
+mod differences;
+mod errors;
 
-use oncegate_core::routes::RouteDigests;
+use std::{collections::BTreeMap, iter};
 
+use oncegate_core::{
+    idempotency::{HashKey, policy::Mode},
+    routes::{RouteDigests, RouteTable, TableProtection},
+};
+
+use self::differences::{Aspect, differ};
 use super::{
     document::{
-        FindingReport, InstanceReport, Party,
-        Severity::{self, Error, Note, Warning},
+        FindingReport, InstanceReport, Party, RouteReport,
+        Severity::{self, Error, Note},
     },
-    status::Status,
+    status::{Status, instance_name},
 };
 use crate::{
     plural::pluralize,
-    store::backend::status::{READ_LIMIT, StatusRead},
+    store::{
+        backend::status::{READ_LIMIT, StatusRead},
+        checks::id_settings::Peers,
+    },
     telemetry::log::with_sources,
 };
 
-/// How many instances or routes one finding names.
+/// How many instances or differences one finding names.
 const MAX_NAMES: usize = 5;
 
-/// A shorter difference in modes is only a warning, because every rollout causes one.
-const LONG_DIFFERENCE: Duration = Duration::from_mins(1);
-
 /// The live instances that share a store and a namespace.
+#[derive(Default)]
 pub(crate) struct Instances {
     /// In the order of their names.
     pub(super) statuses: Vec<Status>,
@@ -59,6 +67,14 @@ impl Instances {
         Self { statuses, gap }
     }
 
+    /// Returns these instances without those on this host that listen on `address`.
+    #[must_use]
+    pub(crate) fn without_own(mut self, address: &str) -> Self {
+        let name = instance_name(address);
+        self.statuses.retain(|status| status.name() != name);
+        self
+    }
+
     /// Returns the instances that are not draining.
     fn serving(&self) -> impl Iterator<Item = &Status> {
         self.statuses.iter().filter(|status| !status.draining)
@@ -68,21 +84,55 @@ impl Instances {
         self.serving().count()
     }
 
-    /// Returns the names of the instances that keep running other routes or modes than `routes`.
-    pub(crate) fn without_routes(&self, routes: &RouteDigests) -> Vec<String> {
-        let others = self.serving().filter(|status| status.digests != *routes);
+    /// Returns the names of the instances that keep running other routes than those with these
+    /// digests.
+    pub(super) fn without_routes(
+        &self,
+        digests: &RouteDigests,
+        protection: Option<&TableProtection>,
+    ) -> Vec<String> {
+        let others = self.serving().filter(|status| {
+            let both = status.protection.as_ref().zip(protection);
+            status.digests != *digests || both.is_some_and(|(theirs, ours)| theirs != ours)
+        });
         others.map(Status::name).collect()
+    }
+
+    /// Returns what a message about the ID settings of `routes` and `key` says of these instances.
+    pub(crate) fn peers(&self, routes: &RouteTable, key: &HashKey) -> Peers {
+        // The digests of a large table take a while.
+        if self.statuses.is_empty() {
+            return Peers::default();
+        }
+        let (digests, protection) = (routes.digests(key), routes.protection(key).table);
+
+        let mut by_hash_key = BTreeMap::new();
+        for status in self.serving() {
+            if let Some(table) = &status.protection {
+                let name = by_hash_key.entry(table.hash_key.clone());
+                name.or_insert_with(|| status.name());
+            }
+        }
+
+        let differences = differences::find(&Vec::from_iter(self.serving()));
+        Peers {
+            by_hash_key,
+            with_other_settings: name_list(self.without_routes(&digests, Some(&protection))),
+            do_disagree: differences.iter().any(|one| match one.aspect {
+                Aspect::HashKey | Aspect::IdSettings | Aspect::Requests => true,
+                Aspect::Mode | Aspect::EncryptionKeys => false,
+            }),
+        }
     }
 
     /// Returns the finding `instances-differ`, unless they agree.
     pub(crate) fn disagreement(&self) -> Option<FindingReport> {
-        differing_modes(&Vec::from_iter(self.serving()))
+        differences::report(&Vec::from_iter(self.serving()))
     }
 
     /// Returns the findings about these instances as seen by `own`, which is not among them.
-    pub(super) fn findings(&self, own: &Status) -> impl Iterator<Item = FindingReport> {
+    pub(super) fn findings(&self, own: &Status) -> Vec<FindingReport> {
         let serving = Vec::from_iter(self.with(own).filter(|status| !status.draining));
-        let errors = self.statuses.iter().map(|other| other_errors(other, own));
         let notes = [
             self.other_routes(own),
             self.other_builds(own),
@@ -90,8 +140,21 @@ impl Instances {
             self.unreadable(),
         ];
 
-        let all = [differing_modes(&serving)].into_iter().chain(errors);
-        all.chain(notes).flatten()
+        let mut findings = Vec::from_iter(differences::report(&serving));
+        findings.extend(errors::report(own, &self.statuses));
+        findings.extend(notes.into_iter().flatten());
+        findings
+    }
+
+    /// Sets `differs_on` in those of the `routes` of `own` that enforce.
+    pub(super) fn mark_routes(&self, own: &Status, routes: &mut [RouteReport]) {
+        let differing = Vec::from_iter(self.serving().filter(|other| differ(own, other)));
+
+        for route in routes.iter_mut().filter(|one| one.mode == Mode::Enforce) {
+            let others = differing.iter();
+            let others = others.filter(|other| !other.enforces_like(own, &route.name));
+            route.differs_on = others.take(MAX_NAMES).map(|one| one.name()).collect();
+        }
     }
 
     /// Returns `own`, and then the other instances.
@@ -100,15 +163,14 @@ impl Instances {
     }
 
     fn other_routes(&self, own: &Status) -> Option<FindingReport> {
-        let names = name_list(self.without_routes(&own.digests))?;
+        let names = name_list(self.without_routes(&own.digests, own.protection.as_ref()))?;
 
         let title = format!("other routes run on {names}");
         Some(finding("other-routes", Note, &title, Self::REMEDY))
     }
 
     fn other_builds(&self, own: &Status) -> Option<FindingReport> {
-        let others = self.serving().filter(|status| status.build != own.build);
-        let names = name_list(others.map(Status::name))?;
+        let names = names(self.serving().filter(|status| status.build != own.build))?;
 
         let title = format!("other builds run on {names}");
         let remedy = "finish the upgrade (docs/upgrading.md)";
@@ -146,6 +208,9 @@ impl Status {
         if self.draining {
             text += ", draining";
         }
+        if !self.errors.is_empty() && self.errors.iter().all(|kind| self.has_ended(kind)) {
+            text += ", its errors have ended";
+        }
 
         InstanceReport {
             id: self.id.clone(),
@@ -161,94 +226,13 @@ impl Status {
     }
 }
 
-fn other_errors(other: &Status, own: &Status) -> Option<FindingReport> {
-    let kinds = Vec::from_iter(other.errors.difference(&own.errors).cloned()).join(", ");
-
-    let title = format!("the instance {} has errors: {kinds}", other.name());
-    let remedy = "for the details, run `oncegate report` on that instance";
-    (!kinds.is_empty()).then(|| finding("other-instance", Error, &title, remedy))
-}
-
-fn differing_modes(serving: &[&Status]) -> Option<FindingReport> {
-    let (first, others) = serving.split_first()?;
-    let differing = Vec::from_iter(others.iter().filter(|other| differ(first, other)));
-    let differing_names = name_list(differing.iter().map(|other| other.name()))?;
-
-    let routes = differing
-        .iter()
-        .flat_map(|other| differing_routes(first, other).take(MAX_NAMES + 1));
-    let routes = BTreeSet::from_iter(routes);
-    let named = Vec::from_iter(routes.iter().take(MAX_NAMES).copied().cloned());
-
-    let mut details = Vec::from_iter(named.iter().map(|route| sides(route, serving)));
-    if routes.is_empty() {
-        details.push(format!(
-            "{} differs from {differing_names} in a route that a status leaves out",
-            first.name()
-        ));
-    } else if routes.len() > MAX_NAMES {
-        details.push("more routes differ".to_owned());
-    }
-
-    let title = "instances differ in what they enforce, so retries can execute again";
-    let remedy = format!(
-        "{}; instances in front of two different APIs need two values of `store.namespace` \
-         (docs/guides/configuration-changes.md)",
-        Instances::REMEDY
-    );
-    Some(FindingReport {
-        routes: named,
-        details,
-        ..finding("instances-differ", severity(serving), title, &remedy)
-    })
-}
-
-/// Says where `route` enforces, and where it does not.
-fn sides(route: &str, serving: &[&Status]) -> String {
-    let [enforcing, rest] = [Some(true), Some(false)].map(|enforces| {
-        let side = serving.iter().filter(|one| one.enforces(route) == enforces);
-        name_list(side.map(|one| one.name())).unwrap_or_default()
-    });
-
-    // A forged name must not end its quotation, and then read like oncegate's own advice.
-    let route = route.replace('`', "'");
-    format!("`{route}` enforces on {enforcing}, but not on {rest}")
-}
-
-/// An instance that has just started or changed must not hide an old difference between others.
-fn severity(serving: &[&Status]) -> Severity {
-    let mut settled = serving
-        .iter()
-        .filter(|one| one.mode_age() >= LONG_DIFFERENCE);
-    match settled.next() {
-        Some(first) if settled.any(|other| differ(first, other)) => Error,
-        Some(_) | None => Warning,
-    }
-}
-
-/// Returns whether some route enforces on only one of the two.
-fn differ(one: &Status, other: &Status) -> bool {
-    // Another `store.hash_key` changes the digest too, so complete lists have the last word.
-    let is_truncated = one.omitted_routes > 0 || other.omitted_routes > 0;
-    one.digests.enforcing_digest != other.digests.enforcing_digest
-        && (is_truncated || differing_routes(one, other).next().is_some())
-}
-
-/// Returns the routes that are known to enforce on only one of the two.
-fn differing_routes<'a>(one: &'a Status, other: &'a Status) -> impl Iterator<Item = &'a String> {
-    // A truncated status knows only its own routes, so the other's need not be tried.
-    let unlisted = (other.omitted_routes == 0).then(|| one.routes.keys());
-    let unlisted = unlisted.into_iter().flatten();
-    let unlisted = unlisted.filter(|route| !other.routes.contains_key(*route));
-
-    other.routes.keys().chain(unlisted).filter(|route| {
-        let both = one.enforces(route).zip(other.enforces(route));
-        both.is_some_and(|(one, other)| one != other)
-    })
+/// Returns the [list](name_list) of the names of `instances`.
+fn names<'s>(instances: impl IntoIterator<Item = &'s Status>) -> Option<String> {
+    name_list(instances.into_iter().map(Status::name))
 }
 
 /// Joins the first few of `names`. Returns `None` if there are none.
-pub(crate) fn name_list(names: impl IntoIterator<Item = String>) -> Option<String> {
+fn name_list(names: impl IntoIterator<Item = String>) -> Option<String> {
     let mut names = names.into_iter();
     let list = Vec::from_iter(names.by_ref().take(MAX_NAMES)).join(", ");
 
@@ -274,16 +258,18 @@ fn finding(kind: &str, severity: Severity, title: &str, remedy: &str) -> Finding
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use serde_json::{Value, json};
 
-    use super::*;
+    use super::{Severity::Warning, *};
     use crate::{report::status::tests::stored, store::backend::status::StoredStatus};
 
     /// Returns the findings that an instance with the changes `own` has about `others`.
     fn findings(own: Value, others: impl IntoIterator<Item = Value>) -> Vec<FindingReport> {
         let own = Status::decode(&stored(own)).unwrap();
         let others = Instances::decode(Ok(others.into_iter().map(stored).collect()));
-        others.findings(&own).collect()
+        others.findings(&own)
     }
 
     fn kinds(findings: &[FindingReport]) -> Vec<&str> {
@@ -394,21 +380,114 @@ mod tests {
         );
     }
 
+    fn titles(findings: &[FindingReport]) -> Vec<&str> {
+        findings.iter().map(|finding| &*finding.title).collect()
+    }
+
     #[test]
     fn only_errors_that_this_instance_lacks_are_findings() {
         let others = [
-            json!({"host": "b", "errors": ["loop"]}),
+            json!({"host": "b", "errors": ["loop", "new-kind"]}),
             json!({"host": "c", "errors": ["loop", "new-kind", "reload-failed"], "build": "2"}),
         ];
 
         let findings = findings(json!({"errors": ["loop"]}), others);
 
-        assert_eq!(kinds(&findings), ["other-instance", "other-builds"]);
-        assert!(findings[0].fails_check && !findings[1].fails_check);
         assert_eq!(
-            findings[0].title,
-            "the instance c at :80 has errors: new-kind, reload-failed"
+            titles(&findings),
+            [
+                "the error `new-kind` occurs on b at :80, c at :80",
+                "the error `reload-failed` occurs on c at :80",
+                "other builds run on c at :80"
+            ]
         );
+        assert!(findings[1].fails_check && !findings[2].fails_check);
+        assert_eq!(findings[0].party, Some(Party::Oncegate));
+    }
+
+    #[test]
+    fn error_has_ended_only_once_it_has_on_every_instance() {
+        let slow = |host, has_ended| {
+            let causes = json!({"api-slow": {"party": "api", "has_ended": has_ended}});
+            json!({"host": host, "errors": ["api-slow"], "causes": causes})
+        };
+
+        let partly = findings(json!({}), [slow("b", true), slow("c", false)]);
+        assert_eq!(titles(&partly), ["the error `api-slow` occurs on c at :80"]);
+        assert_eq!(partly[0].details, ["it has ended on b at :80"]);
+        assert_eq!(partly[0].party, Some(Party::Api));
+
+        let ended = findings(json!({}), [slow("b", true)]);
+        assert_eq!(ended[0].severity, Note);
+        assert!(ended[0].has_ended && ended[0].fails_check);
+
+        assert!(findings(slow("a", true), [slow("b", true)]).is_empty());
+        assert_eq!(findings(slow("a", true), [slow("b", false)]).len(), 1);
+    }
+
+    #[test]
+    fn party_of_a_later_build_is_left_out() {
+        let other = json!({"errors": ["new"], "causes": {"new": {"party": "a later one"}}});
+
+        assert_eq!(findings(json!({}), [other])[0].party, None);
+    }
+
+    /// Returns an instance of this build with the digest `digest`, which has run for a minute.
+    fn current(host: &str, digest: &str) -> Value {
+        json!({
+            "host": host, "mode_age_ms": 60_000, "encryption_keys": ["k"],
+            "protection": {"hash_key": "h", "defaults": "d", "digest": digest},
+        })
+    }
+
+    #[test]
+    fn change_on_any_instance_starts_the_minute_again() {
+        for (age, severity) in [(59_999, Warning), (60_000, Error)] {
+            let mut changed = current("c", "new");
+            (changed["mode_age_ms"], changed["has_changed"]) = (age.into(), true.into());
+
+            let findings = findings(current("a", "old"), [current("b", "new"), changed]);
+
+            assert_eq!(findings[0].severity, severity);
+        }
+    }
+
+    #[test]
+    fn status_without_the_digest_is_compared_by_its_modes_and_hides_no_difference() {
+        let same = findings(current("a", "1"), [json!({"host": "b"})]);
+        assert!(same.is_empty(), "{same:?}");
+
+        let shadow = findings(current("a", "1"), [shadowing("b", 0)]);
+        assert_eq!(shadow[0].routes, ["pay"]);
+
+        let others = findings(json!({}), [current("b", "1"), current("c", "2")]);
+        assert_eq!(
+            others[0].details,
+            ["b at :80 differs from c at :80 in a route that only one of them has"]
+        );
+    }
+
+    #[test]
+    fn every_instance_needs_the_first_encryption_key_of_each() {
+        let with_keys = |host, keys: &str| {
+            let mut status = current(host, "1");
+            status["encryption_keys"] = keys.split(',').collect();
+            status
+        };
+
+        for (one, other, do_differ) in [
+            ("old", "old,new", false),
+            ("old,new", "new,old", false),
+            ("new,old", "new", false),
+            ("", ",new", false),
+            ("old", "new,old", true),
+            ("old,new", "new", true),
+            ("", "new,", true),
+        ] {
+            let findings = findings(with_keys("a", one), [with_keys("b", other)]);
+
+            assert_eq!(findings.len(), usize::from(do_differ), "{one} | {other}");
+        }
     }
 
     #[test]

@@ -88,6 +88,7 @@ impl Instance<'_> {
         RouteReport {
             name: route.name.to_string(),
             mode: traffic.mode,
+            differs_on: Vec::new(),
             listed: is_active || has_own_finding,
             card,
             recent: traffic.groups(),

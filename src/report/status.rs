@@ -4,13 +4,20 @@ use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     mem,
+    ops::Not,
     time::Duration,
 };
 
-use oncegate_core::{idempotency::policy::Mode, routes::RouteDigests};
+use oncegate_core::{
+    idempotency::policy::Mode,
+    routes::{RouteDigests, RouteProtection, TableProtection},
+};
 use serde::{Deserialize, Serialize};
 
-use super::counts::{Counts, is_kind};
+use super::{
+    counts::{Counts, is_kind},
+    document::Party,
+};
 use crate::store::backend::status::{MAX_STATUS_LEN, StoredStatus};
 
 /// The longest host name, address, build or route name, in bytes.
@@ -25,13 +32,27 @@ pub(super) struct Status {
     pub(super) address: String,
     pub(super) build: String,
     pub(super) draining: bool,
-    /// How long the same routes had enforced when this was written. Unlike a time of day, it does
-    /// not depend on the instance's clock being right.
-    pub(super) mode_age_ms: u64,
+    /// How long the values that instances compare had been the same when this was written. Unlike
+    /// a time of day, it does not depend on the instance's clock being right.
+    #[serde(rename = "mode_age_ms")]
+    pub(super) unchanged_ms: u64,
+    /// Whether that time counts from a reload, instead of from the start.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub(super) has_changed: bool,
     /// The kinds of the instance's own findings that fail `--check`.
     pub(super) errors: BTreeSet<String>,
+    /// More about each of `errors`. Older builds do not write it.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) causes: BTreeMap<String, Cause>,
     #[serde(flatten)]
     pub(super) digests: RouteDigests,
+    /// Older builds do not write this.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) protection: Option<TableProtection>,
+    /// The public IDs of `store.encryption_key`, where an empty one means no encryption. The list
+    /// is empty only for older builds.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) encryption_keys: Vec<String>,
     /// The mode of a route that the instance does not have.
     pub(super) default_mode: Mode,
     pub(super) omitted_routes: u32,
@@ -46,6 +67,24 @@ pub(super) struct RouteStatus {
     pub(super) mode: Mode,
     #[serde(default, skip_serializing_if = "Counts::is_empty")]
     pub(super) counts: Counts,
+    #[serde(flatten)]
+    pub(super) protection: RouteProtection,
+}
+
+impl RouteStatus {
+    /// Returns the digest of the ID settings of a route in `table` that is not off.
+    pub(super) fn ids<'a>(&'a self, table: &'a TableProtection) -> &'a str {
+        self.protection.ids.as_deref().unwrap_or(&table.defaults)
+    }
+}
+
+/// What the findings of one kind of error have in common.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Cause {
+    /// The name of a [`Party`]. It is a text, so that a later build may add parties.
+    pub(super) party: Option<String>,
+    #[serde(default)]
+    pub(super) has_ended: bool,
 }
 
 impl Status {
@@ -86,11 +125,37 @@ impl Status {
     }
 
     pub(super) fn name(&self) -> String {
-        format!("{} at {}", self.host, self.address)
+        name(&self.host, &self.address)
     }
 
-    pub(super) fn mode_age(&self) -> Duration {
-        Duration::from_millis(self.mode_age_ms).saturating_add(self.age)
+    pub(super) fn unchanged_for(&self) -> Duration {
+        Duration::from_millis(self.unchanged_ms).saturating_add(self.age)
+    }
+
+    /// Returns the party that the error of this `kind` is about, if there is one.
+    pub(super) fn party(&self, kind: &str) -> Option<Party> {
+        match self.causes.get(kind) {
+            Some(cause) => cause.party.as_ref()?.parse().ok(),
+            None => Some(Party::Oncegate),
+        }
+    }
+
+    pub(super) fn has_ended(&self, kind: &str) -> bool {
+        self.causes.get(kind).is_some_and(|cause| cause.has_ended)
+    }
+
+    /// Returns whether this instance is known to recognize the retries of a `route` that enforces
+    /// on `other`.
+    pub(super) fn enforces_like(&self, other: &Self, route: &str) -> bool {
+        fn digests<'s>(status: &'s Status, route: &str) -> Option<(&'s str, &'s Option<String>)> {
+            let (table, route) = (status.protection.as_ref()?, status.routes.get(route)?);
+            Some((route.ids(table), &route.protection.requests))
+        }
+
+        match self.protection {
+            Some(_) => digests(self, route) == digests(other, route),
+            None => self.enforces(route) == Some(true),
+        }
     }
 
     /// Returns `None` if the status may have left the route out.
@@ -102,6 +167,21 @@ impl Status {
         };
         Some(mode == Mode::Enforce)
     }
+}
+
+/// Returns the name of this machine, as a status has it.
+pub(super) fn host_name() -> String {
+    let host = word(&rustix::system::uname().nodename().to_string_lossy());
+    if host.is_empty() { "?".into() } else { host }
+}
+
+/// Returns the name of an instance on this machine that listens on `address`.
+pub(super) fn instance_name(address: &str) -> String {
+    name(&host_name(), &word(address))
+}
+
+fn name(host: &str, address: &str) -> String {
+    format!("{host} at {address}")
 }
 
 /// Cuts `text` to [`MAX_TEXT_LEN`] characters, and replaces all but visible ASCII with `?`.
@@ -120,7 +200,7 @@ pub(super) mod tests {
 
     use super::*;
 
-    /// Returns a status as this build writes it, with the members of `changes`.
+    /// Returns a status as the first builds wrote it, with the members of `changes`.
     pub(in crate::report) fn stored(changes: Value) -> StoredStatus {
         let mut status = json!({
             "id": "01", "host": "a", "address": ":80", "build": "1.0.0", "draining": false,
@@ -147,6 +227,21 @@ pub(super) mod tests {
         let stored = stored(json!({}));
 
         assert_eq!(Status::decode(&stored).unwrap().encode(), stored.bytes);
+    }
+
+    #[test]
+    fn added_members_are_frozen() {
+        let added = stored(json!({
+            "has_changed": true, "errors": ["api-slow"], "encryption_keys": ["k", ""],
+            "causes": {"api-slow": {"party": "api", "has_ended": true}},
+            "protection": {"hash_key": "h", "defaults": "d", "digest": "p"},
+            "routes": {"pay": {"mode": "enforce", "ids": "i", "requests": "r"}},
+        }));
+        let parse = |bytes: &[u8]| serde_json::from_slice::<Value>(bytes).unwrap();
+
+        let encoded = Status::decode(&added).unwrap().encode();
+
+        assert_eq!(parse(&encoded), parse(&added.bytes));
     }
 
     #[test]
@@ -208,6 +303,7 @@ pub(super) mod tests {
             let route = RouteStatus {
                 mode: [Mode::Off, Mode::Shadow][usize::from(number == 9_999)],
                 counts: Counts::default(),
+                protection: RouteProtection::default(),
             };
             status.routes.insert(format!("idle {number}"), route);
         }

@@ -19,7 +19,7 @@ export async function refreshOverview() {
     const [overview, report] = await Promise.all([request("overview"), request("report")]);
     // A reload of the configuration can change what the token is allowed to do.
     storePermissions(overview);
-    storeRoutes(overview);
+    storeRoutes(overview, report);
     showSummary(report);
     showUnknownCount(report.unknown_records);
     showInstance(overview, report.instances);

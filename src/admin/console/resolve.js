@@ -43,7 +43,10 @@ export function confirmResolution(records, { executed, keepsRows }) {
   byId(byId("reason").value ? "resolve-title" : "reason").focus();
 
   // A reload may have changed a route's mode since the last poll. If this fails, a later poll will tell.
-  request("overview").then(storeRoutes, () => {});
+  Promise.all([request("overview"), request("report")]).then(
+    ([overview, report]) => storeRoutes(overview, report),
+    () => {},
+  );
 }
 
 /** Removes the messages about earlier actions, which could be taken for the result of this one. */

@@ -14,11 +14,19 @@ const MAY_HAVE_RUN =
 let configured;
 
 /**
- * Takes the response of `/overview`, and fires `routes` on the window.
- * @type {(overview: { configuration: { routes: ConfiguredRoute[] } }) => void}
+ * The other instances that may not recognize the retries of a route, by its name. It comes from the
+ * latest response of `/report`, if there has been one.
+ * @type {Map<string, string[] | undefined> | undefined}
  */
-export function storeRoutes({ configuration }) {
+let differsOn;
+
+/**
+ * Takes the responses of `/overview` and `/report`, and fires `routes` on the window.
+ * @type {(overview: { configuration: { routes: ConfiguredRoute[] } }, report?: { routes: ReportedRoute[] }) => void}
+ */
+export function storeRoutes({ configuration }, report) {
   configured = configuration.routes;
+  if (report) differsOn = new Map(report.routes.map((route) => [route.name, route.differs_on]));
   dispatchEvent(new Event("routes"));
 }
 
@@ -37,7 +45,11 @@ function enforcementGap({ route: name, method }) {
 
   // A completed record no longer has its method.
   const hasMethod = method ? route.methods.includes(method) : route.methods.length > 0;
-  return hasMethod ? "" : "does not enforce for this request's method";
+  if (!hasMethod) return "does not enforce for this request's method";
+
+  if (!differsOn) return "may not enforce on every instance, because oncegate has not yet sent their modes";
+  const others = differsOn.get(route.name);
+  return others ? `does not enforce on every instance, or not alike: it may differ on ${others.join(", ")}` : "";
 }
 
 /** @type {(records: ListedRecord[]) => boolean} */

@@ -28,6 +28,12 @@ interface ConfiguredRoute {
   methods: string[];
 }
 
+/** A member of the report's `routes`. */
+interface ReportedRoute {
+  name: string;
+  differs_on?: string[];
+}
+
 /** A member of the report's `instances`. */
 interface LiveInstance {
   id: string;

@@ -16,6 +16,7 @@ use oncegate_core::idempotency::{
 use serde_json::json;
 
 use super::{
+    enforcement::Enforcement,
     shared_reference::{self, SharingRecords},
     verdict_file::{self, Row, Rows, Verdict},
 };
@@ -46,15 +47,17 @@ pub(super) fn execute(
 ) -> Result<Exit, CliError> {
     let rows = verdict_file::read(file, options.default_reason)?;
     let client = connection.client()?;
+    let enforcement = Enforcement::read(&client);
 
     let first_pass = if options.force {
         FirstPass::default()
     } else {
-        FirstPass::run(&client, &rows)?
+        FirstPass::run(&client, &rows, &enforcement)?
     };
 
     let batch = Batch {
         client,
+        enforcement,
         dry_run: options.dry_run,
         first_pass,
     };
@@ -70,7 +73,7 @@ struct FirstPass {
 }
 
 impl FirstPass {
-    fn run(client: &AdminClient, rows: &Rows) -> Result<Self, CliError> {
+    fn run(client: &AdminClient, rows: &Rows, enforcement: &Enforcement) -> Result<Self, CliError> {
         let mut check = shared_reference::Check::start();
         let mut was_applicable = vec![false; rows.count()];
 
@@ -80,6 +83,7 @@ impl FirstPass {
                 && row.attaches_response()
                 && let Some(record) = client.find_record::<RecordDetails>(row.id)?
             {
+                enforcement.warn_about(&record.info);
                 check.add(row.id, &record.info);
                 let result = compare(verdict, Some(&record));
                 was_applicable[index] = result.category == RowCategory::Applicable;
@@ -95,6 +99,7 @@ impl FirstPass {
 
 struct Batch {
     client: AdminClient,
+    enforcement: Enforcement,
     dry_run: bool,
     first_pass: FirstPass,
 }
@@ -168,6 +173,10 @@ impl Batch {
 
     fn read_and_compare(&self, id: RecordId, verdict: &Verdict) -> Result<RowResult, CliError> {
         let record = self.client.find_record::<RecordDetails>(id)?;
+        if let Some(record) = &record {
+            self.enforcement.warn_about(&record.info);
+        }
+
         let result = compare(verdict, record.as_ref());
         if result.category != RowCategory::AlreadyApplied {
             return Ok(result);

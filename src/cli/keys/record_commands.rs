@@ -7,6 +7,7 @@ use serde_json::{Map, Value, json};
 
 use super::{
     AdminArgs, CliError, Exit, Format, batch,
+    enforcement::Enforcement,
     record_selector::{RecordSelector, SelectedRecord},
     response, shared_reference,
 };
@@ -151,10 +152,15 @@ impl Resolve {
         };
         let SelectedRecord { client, record_id } = self.selector.select(&self.connection)?;
 
+        let record = client.find_record(record_id)?;
+        if let Some(record) = &record {
+            Enforcement::read(&client).warn_about(record);
+        }
+
         let attaches_response = self.status.is_some();
         if attaches_response
             && !self.force
-            && let Some(record) = client.find_record(record_id)?
+            && let Some(record) = record
         {
             let mut check = shared_reference::Check::start();
             check.add(record_id, &record);

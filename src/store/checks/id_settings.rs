@@ -21,10 +21,10 @@ use bytes::Bytes;
 use oncegate_core::routes::id_settings::IdSettings;
 
 pub(in crate::store) use self::stored::{check_migration, encode_copy, encode_first};
-pub(crate) use self::verdict::{ChangePermission, Mismatch};
+pub(crate) use self::verdict::{ChangePermission, Mismatch, Peers, Warning};
 use self::{
     stored::{Comparison, compare, compare_replacing},
-    verdict::{NEW_STORE, NEW_STORE_REMEDY, Verdict, Warning, decide},
+    verdict::{NEW_STORE, NEW_STORE_REMEDY, Verdict, decide},
 };
 use super::{
     identity::{Identity, random_id},
@@ -41,6 +41,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How many times a check tries to save its settings, if other instances keep writing first.
 const MAX_SAVE_TRIES: usize = 8;
+
+/// The name of this check in `oncegate doctor`.
+const CHECK: &str = "store configuration";
+
+const DISPUTED: &str = "this file can start, but the running instances differ in their ID \
+     settings, and the store cannot tell which are intended";
+const DISPUTED_REMEDY: &str =
+    "compare their files with the one that you last deployed (docs/guides/several-instances.md)";
 
 const NOTHING_TO_ACCEPT: &str = "no route enforces, so the store records no settings. Reload \
      without --accept-config-change, and pass it to the reload that starts to enforce";
@@ -83,7 +91,8 @@ pub(crate) struct IdCheck {
 
 impl IdCheck {
     /// Runs the check, and starts the poll of the store's [`Identity`]. If the store is
-    /// unavailable, claims stay suspended until [`watch`](Self::watch) completes the check.
+    /// unavailable, claims stay suspended until [`watch`](Self::watch) completes the check. Also
+    /// returns the warning to log, if there is one.
     ///
     /// # Errors
     /// Fails if `own` differs from the accepted and the previous settings, unless `permission`
@@ -93,25 +102,25 @@ impl IdCheck {
         store: Arc<Store>,
         own: IdSettings,
         permission: ChangePermission,
-    ) -> Result<Self, Mismatch> {
+    ) -> Result<(Self, Option<Warning>), Mismatch> {
         let mut check = Self {
             store,
             own,
             startup: StartupCheck::Pending(permission),
         };
-        check.try_startup_check().await?;
+        let warning = check.try_startup_check().await?;
 
         check.store.watch_identity();
-        Ok(check)
+        Ok((check, warning))
     }
 
-    /// Repeats the check at startup until it passes, and then waits forever. Returns only if the
-    /// check finds a mismatch. Cancel-safe.
-    pub(crate) async fn watch(&mut self) -> Mismatch {
+    /// Repeats the check at startup until it passes, and then waits forever. Returns only with a
+    /// warning to log, or with a mismatch. Cancel-safe.
+    pub(crate) async fn watch(&mut self) -> Result<Warning, Mismatch> {
         while self.startup != StartupCheck::Passed {
             tokio::time::sleep(POLL_INTERVAL).await;
-            if let Err(mismatch) = self.try_startup_check().await {
-                return mismatch;
+            if let Some(warning) = self.try_startup_check().await? {
+                return Ok(warning);
             }
         }
         std::future::pending().await
@@ -119,30 +128,28 @@ impl IdCheck {
 
     /// Makes one attempt at the check at startup, unless it has passed. A store error suspends
     /// claims, and leaves the check pending.
-    async fn try_startup_check(&mut self) -> Result<(), Mismatch> {
+    async fn try_startup_check(&mut self) -> Result<Option<Warning>, Mismatch> {
         let StartupCheck::Pending(permission) = self.startup else {
-            return Ok(());
+            return Ok(None);
         };
 
         let suspensions = self.store.suspensions();
         match self.check_and_save(&self.own, permission).await {
             Ok(warning) => {
-                if let Some(warning) = warning {
-                    warning.log();
-                }
                 self.startup = StartupCheck::Passed;
                 suspensions.resume(SuspendReason::ConfigUnverified);
+                Ok(warning)
             }
-            Err(CheckError::Mismatch(mismatch)) => return Err(mismatch),
+            Err(CheckError::Mismatch(mismatch)) => Err(mismatch),
             Err(CheckError::Store(error)) => {
                 let message = format!(
                     "cannot verify the configuration against the store: {}",
                     with_sources(&error)
                 );
                 suspensions.suspend(SuspendReason::ConfigUnverified, &message);
+                Ok(None)
             }
         }
-        Ok(())
     }
 
     /// Checks and adopts the ID settings of a reloaded configuration file.
@@ -189,8 +196,9 @@ impl IdCheck {
             None
         };
 
+        // The answer to a reload lists the other instances itself.
         if let Some(warning) = &warning {
-            warning.log();
+            warning.log(&Peers::default());
         }
         self.own = after_reload;
         Ok(warning.as_ref().map(Warning::to_string))
@@ -307,17 +315,28 @@ impl IdCheck {
 }
 
 /// Reports whether an instance with the ID settings `own` could start, and the store's ID.
-pub(crate) fn diagnose(own: &IdSettings, stored: Result<Option<Bytes>, BoxError>) -> Vec<Finding> {
+pub(crate) fn diagnose(
+    own: &IdSettings,
+    stored: Result<Option<Bytes>, BoxError>,
+    peers: &Peers,
+) -> Vec<Finding> {
     // If the read failed, or the value is missing or damaged, the identity is empty: it has no ID
     // and no mark. The verdict reports each of those cases.
     let value = stored.as_ref().ok().and_then(Option::as_deref);
     let identity = Identity::of(value).unwrap_or_default();
 
-    let verdict = match &identity.moved {
-        Some(mark) => Ok(Verdict::Incompatible(Mismatch::of_mark(mark))),
-        None => stored.map(|stored| compare(own, stored.as_deref()).verdict),
+    let verdict = match stored {
+        _ if !own.is_enforcing() => {
+            Finding::ok(CHECK, "not compared, because no route enforces idempotency")
+        }
+        _ if let Some(mark) = &identity.moved => refusal(Mismatch::of_mark(mark), peers),
+        Ok(stored) => describe(compare(own, stored.as_deref()), peers),
+        Err(error) => {
+            let remedy = "fix any other problems with the store, and run this command again";
+            Finding::warning(CHECK, format!("cannot be read: {error}"), remedy)
+        }
     };
-    let mut findings = vec![describe_verdict(own, verdict)];
+    let mut findings = vec![verdict];
 
     if let Some(id) = identity.store_id {
         let message = format!("{id}; all instances of this API must show the same");
@@ -326,25 +345,35 @@ pub(crate) fn diagnose(own: &IdSettings, stored: Result<Option<Bytes>, BoxError>
     findings
 }
 
-fn describe_verdict(own: &IdSettings, verdict: Result<Verdict, BoxError>) -> Finding {
-    let check = "store configuration";
-    if !own.is_enforcing() {
-        return Finding::ok(check, "not compared, because no route enforces idempotency");
-    }
+fn describe(Comparison { verdict, next }: Comparison, peers: &Peers) -> Finding {
+    // A start with the previous settings makes them the accepted ones, even on a stale host.
+    let is_disputed = peers.do_disagree && next.has_previous();
 
     match verdict {
-        Ok(Verdict::New) => Finding::warning(check, NEW_STORE, NEW_STORE_REMEDY),
-        Ok(Verdict::Same) => Finding::ok(check, "this file derives the same record IDs"),
-        Ok(Verdict::Revert(mismatch)) => {
-            let remedy = "none is needed to revert: the previous settings start without a flag";
-            Finding::warning(check, mismatch.to_string(), remedy)
+        Verdict::New => Finding::warning(CHECK, NEW_STORE, NEW_STORE_REMEDY),
+        Verdict::Same if is_disputed => Finding::warning(CHECK, DISPUTED, DISPUTED_REMEDY),
+        Verdict::Revert(mismatch) if is_disputed => {
+            let message = format!("{DISPUTED}. Compared with the latest start, {mismatch}");
+            Finding::warning(CHECK, message, DISPUTED_REMEDY)
         }
-        Ok(Verdict::Incompatible(mismatch)) => {
-            Finding::error(check, mismatch.to_string(), mismatch.remedy())
+        Verdict::Same => Finding::ok(CHECK, "this file derives the same record IDs"),
+        Verdict::Revert(mismatch) => {
+            let remedy = match &peers.with_other_settings {
+                Some(names) => format!(
+                    "the previous settings start without a flag, but other settings are running \
+                     on {names}, so change all instances at once or none"
+                ),
+                None => {
+                    "none is needed to revert: the previous settings start without a flag".into()
+                }
+            };
+            Finding::warning(CHECK, mismatch.to_string(), remedy)
         }
-        Err(error) => {
-            let remedy = "fix any other problems with the store, and run this command again";
-            Finding::warning(check, format!("cannot be read: {error}"), remedy)
-        }
+        Verdict::Incompatible(mismatch) => refusal(mismatch, peers),
     }
+}
+
+fn refusal(mut mismatch: Mismatch, peers: &Peers) -> Finding {
+    mismatch.name_peer(peers);
+    Finding::error(CHECK, mismatch.to_string(), mismatch.remedy())
 }

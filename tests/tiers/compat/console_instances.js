@@ -6,7 +6,9 @@ const {
   expectAccessible,
   expectToFitPhone,
   open,
+  openQueue,
   parties,
+  prepareVerdict,
   run,
   screenshot,
   signIn,
@@ -64,6 +66,22 @@ run({
     assert.match(card, /GET \/me takes about [\d.]+ ms/);
     await screenshot(page, "mixed-modes");
     await expectToFitPhone(page);
+  },
+
+  async verdict(browser) {
+    const [otherAddress, otherAdmin] = argument.split(" ");
+    const page = await openQueue(browser, 1);
+    const dialog = page.locator("#resolve");
+    const promise = dialog.getByText("retries will not reach your API");
+
+    await prepareVerdict(page, "executed");
+    await dialog.getByText(new RegExp(`may differ on \\S+ at ${otherAddress}\\. A retry can reach your API`)).waitFor();
+    assert.equal(await promise.count(), 0);
+    await screenshot(page, "verdict-beside-shadow-instance");
+
+    const headers = { Authorization: `Bearer ${token}` };
+    assert.equal((await fetch(`http://${otherAdmin}/reload`, { method: "POST", headers })).status, 200);
+    await promise.waitFor();
   },
 
   async forgedStatuses(browser) {

@@ -1,6 +1,7 @@
 //! The overview of instances that share a store. The scenarios are in `console_instances.js`.
 
 use std::{
+    fs,
     sync::mpsc::{self, RecvTimeoutError::Timeout},
     thread,
     time::Duration,
@@ -12,10 +13,11 @@ use crate::{
     console::run_scenario,
     support::{
         client::Req,
+        instances::wait_for_each_other,
         proxy::{ADMIN_TOKEN, Proxy},
         redis::RedisServer,
         report,
-        upstream::Upstream,
+        upstream::{Script, Upstream},
     },
 };
 
@@ -128,4 +130,28 @@ fn forged_statuses_stay_text_and_gaps_are_named() {
         browse("forgedStatuses", &proxy, &host);
         drop(running);
     });
+}
+
+#[test]
+fn verdict_dialog_warns_until_the_other_instance_enforces() {
+    let (upstream, redis) = (Upstream::payments(), RedisServer::start());
+    let config = |mode: &str| {
+        Proxy::builder(&upstream)
+            .store(&redis.url())
+            .route(&format!("name = 'pay'\npath = '/pay'\nmode = '{mode}'"))
+    };
+    let (own, other) = (config("enforce").start(), config("shadow").start());
+    wait_for_each_other(&[&own, &other]);
+
+    upstream.set_script(Script::on_request(|exchange| {
+        exchange.execute();
+        exchange.close();
+    }));
+    assert_eq!(own.send(&Req::pay("k1")).status, 502);
+
+    // The browser reloads this file.
+    fs::write(other.config.file(), config("enforce").toml()).unwrap();
+    let argument = format!("{} {}", other.address().tcp(), other.admin_address());
+    browse("verdict", &own, &argument);
+    assert_eq!(upstream.executions_total(), 1);
 }

@@ -2,8 +2,11 @@
 //! reference's restricted user.
 
 mod contents;
+mod differences;
 mod findings;
 mod lifetime;
+mod messages;
+mod procedures;
 mod records;
 mod shared_store;
 mod store_faults;
@@ -26,11 +29,25 @@ fn with_route(config: ProxyBuilder, mode: &str) -> ProxyBuilder {
     ))
 }
 
-/// Starts an instance for each of these modes of `pay`, and waits until they list each other.
-fn start<const N: usize>(store: &SharedStore, upstream: &Upstream, modes: [&str; N]) -> [Proxy; N] {
-    let instances = modes.map(|mode| with_route(store.proxy(upstream), mode).start());
+/// Like the file from `oncegate init`: `[defaults]` has this mode, and `/{*rest}` is off. `pay` has
+/// the lines of that route, after its name.
+fn like_starter(config: ProxyBuilder, mode: &str, pay: &str) -> ProxyBuilder {
+    config
+        .defaults(&format!("mode = '{mode}'"))
+        .route(&format!("name = 'pay'\n{pay}"))
+        .route("name = 'everything-else'\npath = '/{*rest}'\nmode = 'off'")
+}
+
+/// Starts an instance for each of `configs`, and waits until they list each other.
+fn start_all<const N: usize>(configs: [ProxyBuilder; N]) -> [Proxy; N] {
+    let instances = configs.map(|config| config.start());
     wait_for_each_other(&instances.each_ref());
     instances
+}
+
+/// Starts an instance for each of these modes of `pay`, and waits until they list each other.
+fn start<const N: usize>(store: &SharedStore, upstream: &Upstream, modes: [&str; N]) -> [Proxy; N] {
+    start_all(modes.map(|mode| with_route(store.proxy(upstream), mode)))
 }
 
 /// Runs a successful `oncegate reload`, after which the instance has written its status.

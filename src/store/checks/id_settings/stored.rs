@@ -47,6 +47,10 @@ impl Stored {
         }
     }
 
+    pub(super) fn has_previous(&self) -> bool {
+        self.previous.is_some()
+    }
+
     pub(super) fn encode(&self) -> Bytes {
         let encoded = serde_json::to_vec(self).expect("invariant: all map keys are strings");
         encoded.into()
@@ -73,7 +77,7 @@ impl Stored {
 
     fn verdict(&self, own: &IdSettings, running: &IdSettings) -> Verdict {
         let accepted = self.accepted.without_retired_routes(running, own);
-        let Some(mismatch) = Mismatch::between(&accepted, own) else {
+        let Some(mismatch) = Mismatch::with_store(&accepted, own) else {
             return Verdict::Same;
         };
 

@@ -1,6 +1,6 @@
 //! Decides whether an instance may use its ID settings, given how they relate to the stored ones.
 
-use std::fmt;
+use std::{collections::BTreeMap, fmt};
 
 use oncegate_core::routes::id_settings::IdSettings;
 
@@ -31,6 +31,18 @@ pub(crate) enum ChangePermission {
     RoutesOnly,
     /// It may use any settings. This applies to `run --accept-config-change`.
     Allowed,
+}
+
+/// What the statuses of the live instances add to a message. They never change a verdict, because
+/// a stale instance that started first would then keep the correct ones out.
+#[derive(Default)]
+pub(crate) struct Peers {
+    /// The name of one instance for the public ID of each hash key.
+    pub(crate) by_hash_key: BTreeMap<String, String>,
+    /// The list of the instances that run other settings than those being checked.
+    pub(crate) with_other_settings: Option<String>,
+    /// Whether the instances differ from each other in their ID settings.
+    pub(crate) do_disagree: bool,
 }
 
 /// The differences between two sets of settings.
@@ -76,6 +88,16 @@ pub enum Mismatch {
     /// damaged. The list has all differences, or reports the damage.
     #[error("the configuration changes record IDs:{0}{CONSEQUENCE}")]
     StoreChanged(Changes),
+    /// The store has accepted another `store.hash_key`, as after `oncegate init` on each host.
+    #[error("the configuration changes record IDs:{changes}{CONSEQUENCE}")]
+    OtherHashKey {
+        /// All differences.
+        changes: Changes,
+        /// The public ID of the accepted key.
+        accepted: String,
+        /// The name of a live instance with that key, if one is known.
+        holder: Option<String>,
+    },
     /// The stored settings need a newer release of oncegate. `--accept-config-change` does not
     /// override this, because the running release may derive other record IDs from the same
     /// configuration.
@@ -102,18 +124,54 @@ pub enum Mismatch {
 
 impl Mismatch {
     /// Returns what an operator can do about the mismatch.
-    pub fn remedy(&self) -> &'static str {
+    pub fn remedy(&self) -> String {
         match self {
             Self::RoutesChanged(_) | Self::StoreChanged(_) => {
                 "restore these settings, or start once with `oncegate run --accept-config-change`"
+                    .into()
             }
-            Self::NewerRelease { .. } => "run the release that last used this store",
-            Self::Moving => {
-                "finish the move and use the new store, or run `oncegate migrate --abort --from \
-                 URL`"
+            Self::OtherHashKey { holder, .. } => {
+                let example = holder.as_ref();
+                let example = example.map_or_default(|name| format!(", such as {name}"));
+                format!(
+                    "back up this instance's two keys, copy both from an instance with the \
+                     accepted hash key{example}, and restart. Only to replace the hash key on \
+                     every instance, start once with `oncegate run --accept-config-change`"
+                )
             }
-            Self::Moved => "set store.url to the new store",
+            Self::NewerRelease { .. } => "run the release that last used this store".into(),
+            Self::Moving => "finish the move and use the new store, or run `oncegate migrate \
+                             --abort --from URL`"
+                .into(),
+            Self::Moved => "set store.url to the new store".into(),
         }
+    }
+
+    /// Lets the remedy name one of `peers`, if it refers to another instance.
+    pub(crate) fn name_peer(&mut self, peers: &Peers) {
+        if let Self::OtherHashKey {
+            accepted, holder, ..
+        } = self
+        {
+            *holder = peers.by_hash_key.get(accepted).cloned();
+        }
+    }
+
+    /// Like [`Self::between`], for the settings that the store has `accepted`.
+    pub(super) fn with_store(accepted: &IdSettings, new: &IdSettings) -> Option<Self> {
+        Some(match Self::between(accepted, new)? {
+            Self::StoreChanged(changes)
+                if let Some(id) = accepted.hash_key_id()
+                    && new.hash_key_id() != Some(id) =>
+            {
+                Self::OtherHashKey {
+                    changes,
+                    accepted: id.to_owned(),
+                    holder: None,
+                }
+            }
+            mismatch => mismatch,
+        })
     }
 
     /// Returns how `new` can change the record IDs of `old`, if it can.
@@ -131,18 +189,26 @@ impl Mismatch {
     /// Prepares the mismatch for the log, where an event is one short line. Passes each of several
     /// changes to `log`, and returns a copy that only counts them.
     pub(crate) fn log_changes(&self, log: fn(&str)) -> Self {
-        match self {
-            Self::RoutesChanged(changes) => Self::RoutesChanged(changes.log_each(log)),
-            Self::StoreChanged(changes) => Self::StoreChanged(changes.log_each(log)),
-            Self::NewerRelease { .. } | Self::Moving | Self::Moved => self.clone(),
+        let mut copy = self.clone();
+        match &mut copy {
+            Self::RoutesChanged(changes)
+            | Self::StoreChanged(changes)
+            | Self::OtherHashKey { changes, .. } => *changes = changes.log_each(log),
+            Self::NewerRelease { .. } | Self::Moving | Self::Moved => {}
         }
+        copy
     }
 
     pub(crate) fn reload_error(&self) -> String {
         let remedy = match self {
-            Self::RoutesChanged(_) => "run `oncegate reload --accept-config-change`",
-            Self::StoreChanged(_) => "restart with --accept-config-change",
-            Self::NewerRelease { .. } | Self::Moving | Self::Moved => self.remedy(),
+            Self::RoutesChanged(_) => "run `oncegate reload --accept-config-change`".into(),
+            // The file may have been corrected to the accepted hash key, or may have a wrong one.
+            Self::StoreChanged(_) => "run `oncegate doctor` first, and restart with \
+                                      --accept-config-change only if that asks for it"
+                .into(),
+            Self::OtherHashKey { .. } | Self::NewerRelease { .. } | Self::Moving | Self::Moved => {
+                self.remedy()
+            }
         };
         format!("{self}. To apply the change, {remedy}")
     }
@@ -208,7 +274,7 @@ pub(super) fn decide(
 
 /// What an operator should know about settings that an instance may use.
 #[derive(derive_more::Display)]
-pub(super) enum Warning {
+pub(crate) enum Warning {
     #[display("{}; {}", NEW_STORE, NEW_STORE_REMEDY)]
     NewStore,
     #[display("{}", NEEDLESS_FLAG)]
@@ -220,7 +286,8 @@ pub(super) enum Warning {
 }
 
 impl Warning {
-    pub(super) fn log(&self) {
+    /// Logs the warning, with those of `peers` that run other settings.
+    pub(crate) fn log(&self, peers: &Peers) {
         let log_change = |change: &str| tracing::warn!("{change}");
         let summary = match self {
             Self::NewStore => Self::NewStore,
@@ -228,6 +295,10 @@ impl Warning {
             Self::Reverted(mismatch) => Self::Reverted(mismatch.log_changes(log_change)),
             Self::Accepted(mismatch) => Self::Accepted(mismatch.log_changes(log_change)),
         };
-        tracing::warn!("{summary}");
+
+        match &peers.with_other_settings {
+            Some(names) => tracing::warn!("{summary}. Other settings are running on {names}"),
+            None => tracing::warn!("{summary}"),
+        }
     }
 }

@@ -127,8 +127,8 @@ fn file_is_applied_by_an_instance_that_closes_each_connection() {
 
     expect_summary(&fixture.resolve(), 0, "20 resolved");
 
-    // Each row takes two requests, and the listing one.
-    assert_eq!(fixture.relay.connections(), 2 * ROWS + 1);
+    // Each row takes two requests, and the report and the listing one each.
+    assert_eq!(fixture.relay.connections(), 2 * ROWS + 2);
     fixture.expect_each_row_audited_once();
 }
 

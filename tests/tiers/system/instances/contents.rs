@@ -194,6 +194,9 @@ fn forged_status_adds_no_sentence_and_changes_no_request() {
     for (number, mode) in (1..).zip(["shadow", "shadow", "enforce", "enforce"]) {
         let changes = json!({
             "enforcing_digest": "0".repeat(32),
+            "protection": { "hash_key": "forged", "defaults": "forged", "digest": "forged" },
+            "encryption_keys": ["forged sentence"],
+            "causes": { "a-later-kind": { "party": "forged sentence" } },
             "mode_age_ms": u64::MAX,
             "errors": ["a-later-kind"],
             "remedy": "forged sentence",

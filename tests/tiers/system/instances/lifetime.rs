@@ -46,7 +46,7 @@ fn clean_shutdown(store: &SharedStore) {
 
 /// Polls for something that takes up to a minute.
 #[track_caller]
-fn wait_long_until(description: &str, mut condition: impl FnMut() -> bool) {
+pub(super) fn wait_long_until(description: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(90);
     while !condition() {
         assert!(

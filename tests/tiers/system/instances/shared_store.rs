@@ -1,7 +1,7 @@
 //! Each kind of shared store, with the reference's restricted user, and direct access to its
 //! statuses.
 
-use std::{slice, thread};
+use std::{ops::RangeInclusive, slice, thread};
 
 use serde_json::Value;
 
@@ -51,7 +51,16 @@ macro_rules! each_shared_store {
     )+};
 }
 
-pub(super) use each_shared_store;
+/// Like [`each_shared_store`], for what does not depend on the topology of Redis.
+macro_rules! on_redis_and_postgres {
+    ($($name:ident => $body:ident;)+) => {$(
+        mod $name {
+            crate::instances::shared_store::each_shared_store!($body: redis, postgres);
+        }
+    )+};
+}
+
+pub(super) use {each_shared_store, on_redis_and_postgres};
 
 /// Runs a test that mostly waits on each kind of store at the same time.
 pub(super) fn on_all_at_once(test: fn(&SharedStore)) {
@@ -200,34 +209,55 @@ impl SharedStore {
 
     /// Stores any text as the status with this ID, as everyone with access to the store can.
     pub(super) fn put_status(&self, id: &str, text: &str) {
+        self.put_statuses(&[(id.to_owned(), text.to_owned())]);
+    }
+
+    /// Stores pairs of an ID and a text, soon enough for none to expire meanwhile.
+    fn put_statuses(&self, statuses: &[(String, String)]) {
         match self.holder() {
             Holder::Redis(server) => {
-                let reply = server.command(&["SET", &redis_key(id), text, "PX", "40000"]);
-                assert_eq!(reply, "+OK\r\n");
-                server.command(&["ZADD", REDIS_INDEX, "0", id]);
+                for (id, text) in statuses {
+                    let reply = server.command(&["SET", &redis_key(id), text, "PX", "40000"]);
+                    assert_eq!(reply, "+OK\r\n");
+                    server.command(&["ZADD", REDIS_INDEX, "0", id]);
+                }
             }
             Holder::Postgres(server) => {
-                server.sql(&format!(
-                    "INSERT INTO oncegate.records \
-                     (namespace, id, state, written_at, expires_at, record)
-                     VALUES ('oncegate/status', '\\x{id}', 'released', now(), now() + '40s', \
-                     '\\x{}')",
-                    hex::encode(text)
-                ));
+                for chunk in statuses.chunks(50) {
+                    let rows = Vec::from_iter(chunk.iter().map(|(id, text)| {
+                        format!(
+                            "('oncegate/status', '\\x{id}', 'released', now(), now() + '40s', \
+                             '\\x{}')",
+                            hex::encode(text)
+                        )
+                    }));
+                    server.sql(&format!(
+                        "INSERT INTO oncegate.records \
+                         (namespace, id, state, written_at, expires_at, record) VALUES {}",
+                        rows.join(", ")
+                    ));
+                }
             }
         }
     }
 
     /// Stores a copy of `status` for another instance, with these members replaced.
     pub(super) fn put_copy(&self, number: u32, status: &Value, changes: Value) {
-        let (id, mut copy) = (format!("{number:032x}"), status.clone());
-        copy["id"] = id.as_str().into();
-        copy["host"] = format!("copy-{number}").into();
-        for (name, value) in changes.as_object().unwrap() {
-            copy[name] = value.clone();
-        }
+        self.put_copies(number..=number, status, &changes);
+    }
 
-        self.put_status(&id, &copy.to_string());
+    /// Like [`Self::put_copy`], for each of `numbers`.
+    pub(super) fn put_copies(&self, numbers: RangeInclusive<u32>, status: &Value, changes: &Value) {
+        let copies = numbers.map(|number| {
+            let (id, mut copy) = (format!("{number:032x}"), status.clone());
+            copy["id"] = id.as_str().into();
+            copy["host"] = format!("copy-{number}").into();
+            for (name, value) in changes.as_object().unwrap() {
+                copy[name] = value.clone();
+            }
+            (id, copy.to_string())
+        });
+        self.put_statuses(&Vec::from_iter(copies));
     }
 }
 

@@ -12,6 +12,7 @@ use serde_json::Value;
 
 use crate::support::{
     client::{Req, in_background},
+    encryption::{HASH_KEY, OTHER},
     http1::{Address, DEADLINE},
     proxy::Proxy,
     redis::RedisServer,
@@ -366,13 +367,35 @@ fn reload_of_one_instance_raises_the_alert_until_the_other_follows() {
     let prometheus = Prometheus::start(&[&first, &second, &other_api]);
 
     let enforcing = base().route(&format!("{PAY}\nmode = 'enforce'"));
-    let alert = "ALERTS{alertname=\"OncegateModesDiffer\",route=\"pay\"}";
+    let alert = "ALERTS{alertname=\"OncegateInstancesDiffer\"}";
     first.reload(&enforcing).unwrap();
     prometheus.wait_for(alert);
 
     second.reload(&enforcing).unwrap();
     prometheus.wait_for(
-        "absent(ALERTS{alertname=\"OncegateModesDiffer\"}) \
+        "absent(ALERTS{alertname=\"OncegateInstancesDiffer\"}) \
          and on () count(oncegate_store_info) == 3",
     );
+}
+
+#[test]
+fn other_hash_key_or_path_raises_the_alert() {
+    let upstream = Upstream::payments();
+
+    for (mode, hash_key, path) in [("shadow", OTHER, "/pay"), ("enforce", HASH_KEY, "/pai")] {
+        let redis = RedisServer::start();
+        let start = |hash_key: &str, path: &str| {
+            Proxy::builder(&upstream)
+                .store(&redis.url())
+                .set("store", &format!("hash_key = {hash_key:?}"))
+                .defaults("mode = 'off'")
+                .route(&format!("name = 'pay'\npath = '${{PAY}}'\nmode = '{mode}'"))
+                .env("PAY", path)
+                .start()
+        };
+        let (first, second) = (start(HASH_KEY, "/pay"), start(hash_key, path));
+
+        let prometheus = Prometheus::start(&[&first, &second]);
+        prometheus.wait_for("ALERTS{alertname=\"OncegateInstancesDiffer\"}");
+    }
 }
