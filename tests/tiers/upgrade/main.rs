@@ -17,9 +17,10 @@ use crate::{
         admin::{expect_transition, id_of, list_all, release, resolve},
         backend::Backend,
         client::Req,
-        instances::wait_for_each_other,
+        instances::{entry_for, wait_for_each_other},
         keys::expect_success,
         proxy::{Proxy, binary, run_command, stop, without_settings},
+        shadow::admin_json,
         sync::Latch,
     },
 };
@@ -53,6 +54,10 @@ mod running_instances_answer_each_others_retries {
 
 mod old_instance_ignores_statuses {
     on_each_store!(statuses_ignored: postgres, redis);
+}
+
+mod rolling_upgrade_raises_no_finding {
+    on_each_store!(rolled_out: postgres, redis);
 }
 
 /// Lets the upstream execute each request, and lose its response.
@@ -233,7 +238,39 @@ fn rolling(new_backend: fn() -> Backend) {
     });
 }
 
-/// Two new instances write statuses, beside an old one that knows none.
+/// Two instances of the first binary are replaced one at a time. A build from before statuses lists
+/// no instances, and no other build lists it.
+fn rolled_out(new_backend: fn() -> Backend) {
+    each_deployment(new_backend, "hold", |deployment| {
+        let mut instances = Vec::from([deployment.first.start(), deployment.first.start()]);
+        expect_responses(&instances[0], "executed", 1);
+
+        for _ in 0..2 {
+            stop(instances.remove(0));
+            instances.push(deployment.second.start());
+
+            // After a reload, each has written its status.
+            for proxy in &instances {
+                proxy.reload(&proxy.config).unwrap();
+            }
+            let reports = Vec::from_iter(instances.iter().map(|one| admin_json(one, "/report")));
+            if reports.iter().all(|report| report["instances"].is_array()) {
+                wait_for_each_other(&Vec::from_iter(&instances));
+            }
+
+            for proxy in &instances {
+                let report = admin_json(proxy, "/report").to_string();
+                for kind in ["instances-differ", "other-routes", "status-unreadable"] {
+                    assert!(!report.contains(kind), "{report}");
+                }
+                expect_responses(proxy, "replayed", 1);
+            }
+        }
+        assert_eq!(deployment.upstream.executions_total(), requests().len());
+    });
+}
+
+/// Two new instances write statuses, beside an old one that may know none.
 fn statuses_ignored(new_backend: fn() -> Backend) {
     each_deployment(new_backend, "hold", |deployment| {
         let [first, second] = [deployment.first.start(), deployment.second.start()];
@@ -243,7 +280,8 @@ fn statuses_ignored(new_backend: fn() -> Backend) {
             (first, second)
         };
         let other = new.config.start();
-        wait_for_each_other(&[&new, &other]);
+        new.wait_until("both have a status", || entry_for(&new, &other).is_some());
+        other.wait_until("both have a status", || entry_for(&other, &new).is_some());
 
         expect_responses(&old, "executed", 1);
         expect_responses(&new, "replayed", 1);
