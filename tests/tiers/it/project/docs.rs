@@ -46,7 +46,7 @@ fn configurations_are_valid() {
     let env = |name: &str| (name == "ONCEGATE_ADMIN_TOKEN").then(|| "token".to_owned());
     let dir = tempfile::tempdir().unwrap();
     write_key_files(dir.path());
-    for secret in ["new.key", "store-password"] {
+    for secret in ["new.key", "admin-token.key", "store-password"] {
         fs::write(dir.path().join(secret), OTHER).unwrap();
     }
     fs::write(dir.path().join("jwks.json"), jwks(&[&Signer::es256("a")])).unwrap();

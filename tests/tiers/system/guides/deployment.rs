@@ -63,3 +63,61 @@ fn nginx_tells_a_stopped_api_from_a_lost_response() {
         "HTTP/1.1 503 Service Temporarily Unavailable\nIdempotency-Status: not-executed",
     );
 }
+
+#[test]
+fn second_instance_is_added_changed_and_rolled_back() {
+    let guide = Page::guide("several-instances");
+    let mut terminal = Terminal::with_own_oncegate();
+    terminal.install(&["redis-server", "redis-cli", "git"]);
+    for step in ["keeps its data", "Point oncegate at Redis"] {
+        terminal.follow(&Page::guide("redis").section(step));
+    }
+
+    terminal.follow(&guide);
+
+    terminal.follow(&guide.section("Check that it works"));
+    terminal.expect(
+        "git init -q && git check-ignore admin-token.key",
+        "admin-token.key",
+    );
+    terminal.expect(
+        "grep -c 48h oncegate.toml ~/second/oncegate.toml || true",
+        "…:0\n…:0",
+    );
+    for (port, status) in [(8080, "executed"), (8081, "replayed")] {
+        terminal.expect(
+            &format!(
+                "curl -si http://127.0.0.1:{port}/api/payments -H 'Host: api.example' \
+                 -H 'Authorization: Bearer alice' -H 'Idempotency-Key: order-1' -d '{{\"amount\": 1}}'"
+            ),
+            &format!("Idempotency-Status: {status}"),
+        );
+    }
+    terminal.expect_payments(1);
+
+    terminal.stop("second");
+    terminal.expect(
+        "oncegate report --check --instances 2",
+        "error: found 1 of 2 instances…",
+    );
+}
+
+#[test]
+fn removal_goes_on_only_without_unknown_outcomes() {
+    let guide = Page::guide("remove");
+    let mut terminal = Terminal::with_own_oncegate();
+    terminal.cause("An unknown outcome");
+
+    let first_block = guide.blocks().next().unwrap();
+    terminal.expect(first_block.text, "…unknown…U-1…");
+    for step in ["Find the record", "in your API", "Give your verdict"] {
+        terminal.follow(&Page::guide("unknown-outcomes").section(step));
+    }
+    terminal.expect(
+        "pay U-1 '\"drop_response\": true'",
+        "Idempotency-Status: replayed",
+    );
+
+    terminal.follow(&guide);
+    terminal.expect_payments(1);
+}
