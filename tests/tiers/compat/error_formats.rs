@@ -6,7 +6,14 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::{
-    support::{client::Response, problems::Problems, proxy::Proxy, upstream::Upstream},
+    support::{
+        admin::{id_of, single_record},
+        client::{Req, Response},
+        keys::{expect_success, keys},
+        problems::Problems,
+        proxy::Proxy,
+        upstream::{Script, Upstream},
+    },
     tools,
 };
 
@@ -98,4 +105,50 @@ fn no_client_reports_a_success_while_the_api_is_down() {
         assert!(call.error.is_some(), "{call:?}");
     }
     assert_eq!(upstream.executions_total(), 0);
+}
+
+/// Directus's SDK takes any response without a `Content-Type` for a success.
+#[test]
+fn directus_signals_a_verdict_that_declines_a_payment() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        exchange.execute();
+        exchange.close();
+    }));
+    let proxy = Proxy::builder(&upstream).start();
+
+    let mut cases = Vec::new();
+    for (key, body) in [("k1", ""), ("k2", "declined"), ("k3", r#"{"errors": []}"#)] {
+        assert_eq!(proxy.send(&Req::pay(key)).status, 502);
+        let id = id_of(&single_record(&proxy, "state=unknown"));
+        let verdict = [
+            "--executed",
+            "--status",
+            "402",
+            "--reason",
+            "r",
+            "--body",
+            body,
+        ];
+        let length = if body.is_empty() { 5 } else { verdict.len() };
+        expect_success(keys(
+            &proxy,
+            &[&["resolve", &id], &verdict[..length]].concat(),
+        ));
+
+        let replay = proxy.send(&Req::pay(key));
+        replay.assert_replayed(402);
+        for client in ["Directus for REST", "Directus for GraphQL"] {
+            cases.push(case(client, &replay, body));
+        }
+    }
+
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&file, json!(cases).to_string()).unwrap();
+    let calls = run_driver(&[file.path().to_str().unwrap()]);
+
+    assert_eq!(calls.len(), cases.len());
+    for (call, case) in calls.iter().zip(cases) {
+        assert!(call.error.is_some(), "{case}");
+    }
+    assert_eq!(upstream.executions_total(), 3);
 }

@@ -9,6 +9,7 @@ use http::{
     HeaderMap, HeaderName, HeaderValue, StatusCode,
     header::{CONTENT_TYPE, DATE},
 };
+use serde::de::IgnoredAny;
 
 use crate::idempotency::policy::{ReplayRules, STATUS_HEADER};
 
@@ -135,6 +136,28 @@ impl StoredResponse {
         self.headers
             .iter()
             .any(|(name, _)| name == CANCELLED_HEADER)
+    }
+
+    /// Adds a `Content-Type` to an operator's response that has none, if a client may need it.
+    ///
+    /// Some SDKs, such as that of Directus, take any response without a type for a success.
+    pub(crate) fn add_missing_type(&mut self) {
+        let StoredBody::Full { bytes, .. } = &self.body else {
+            return;
+        };
+        if self.headers.iter().any(|(name, _)| name == CONTENT_TYPE) {
+            return;
+        }
+
+        let is_json = matches!(bytes.trim_ascii_start(), [b'{' | b'[', ..])
+            && serde_json::from_slice::<IgnoredAny>(bytes).is_ok();
+        let media_type = match self.status {
+            _ if is_json => "application/json",
+            Some(status) if status >= StatusCode::BAD_REQUEST => "text/plain; charset=utf-8",
+            Some(_) | None => return,
+        };
+        self.headers
+            .push((CONTENT_TYPE, HeaderValue::from_static(media_type)));
     }
 
     /// Returns the total size in bytes of the headers, body and trailers.

@@ -95,7 +95,7 @@ pub fn on_existing(policy: &Policy, request: &ClaimRequest, current: &StoredReco
                 original_status: None,
             })
         }
-        State::Completed(response) => on_completed(response),
+        State::Completed(response) => on_completed(response, record.token.resolver()),
         State::Claimed if !current.is_outcome_unknown() => on_in_flight(policy, record.started_at),
         State::Claimed | State::Unknown { .. } => on_unknown_outcome(policy, current),
     }
@@ -161,7 +161,7 @@ fn on_other_operation(policy: &Policy, current: &StoredRecord) -> Decision {
     }
 }
 
-fn on_completed(response: &StoredResponse) -> Decision {
+fn on_completed(response: &StoredResponse, resolver: Option<Resolver>) -> Decision {
     if response.is_cancellation() {
         return Decision::Reject(Rejection::Cancelled);
     }
@@ -172,7 +172,12 @@ fn on_completed(response: &StoredResponse) -> Decision {
     };
     // The status is `None` if an operator resolved the record without a response.
     if has_body && response.status.is_some() {
-        return Decision::Replay(response.clone());
+        // The type is not stored, so that a verdict still equals the file that it came from.
+        let mut replay = response.clone();
+        if resolver == Some(Resolver::Operator) {
+            replay.add_missing_type();
+        }
+        return Decision::Replay(replay);
     }
 
     Decision::Reject(Rejection::ResponseNotStored {
