@@ -271,6 +271,10 @@ pub(crate) struct ResolveRequest {
     /// The record is resolved only if it is still in this state.
     #[serde(default)]
     pub(crate) state: SeenState,
+    /// Whether to give an operator's earlier verdict another response. It requires `status` and
+    /// the record's current `attempt`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) replace: bool,
     /// Without it, retries get `response-not-stored`. It is required to replace a stored 4xx, and
     /// refused if the record is `keyless`.
     #[schemars(range(min = 200, max = 599))]
@@ -301,7 +305,7 @@ pub(crate) struct StateChange {
     pub(crate) before: String,
     #[schemars(extend("enum" = ["completed", "free"]))]
     pub(crate) after: String,
-    /// Present if the audit log may lack this action.
+    /// Present if a verdict was replaced, or if the audit log may lack this action.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) warnings: Vec<String>,
 }

@@ -60,6 +60,8 @@ pub(super) struct AuditEntry<'a> {
     pub(super) route: Option<&'a str>,
     /// The record's state before the action, or `unavailable` if the store could not be read.
     pub(super) before: &'static str,
+    /// The earlier verdict that the action replaces, in the form of `after`.
+    pub(super) replaced: Option<String>,
     pub(super) force: bool,
     pub(super) reason: &'a str,
 }
@@ -77,6 +79,7 @@ impl AuditEntry<'_> {
                 record_id = %self.record_id,
                 route = self.route,
                 before = self.before,
+                replaced = self.replaced,
                 after,
                 force = self.force,
                 reason = self.reason,

@@ -120,6 +120,22 @@ impl From<ActionError> for ApiError {
                 "The outcome is already known, so the record cannot be resolved. If you release \
                  it, the next retry executes again.",
             ),
+            ActionError::AlreadyResolved => Self::conflict(
+                "The outcome is already known, so the record cannot be resolved. If you release \
+                 it, the next retry executes again. To give the operator's verdict another \
+                 response, send `\"replace\": true` with `status` and the record's current \
+                 `attempt` (--executed --replace, with --status and --attempt).",
+            ),
+            ActionError::NoVerdict => Self::conflict(
+                "The record has no verdict of an operator, so there is none to replace. The API's \
+                 own response, a probe's result and a cancellation cannot be replaced. An unknown \
+                 outcome or a stored error takes a verdict without `replace`.",
+            ),
+            ActionError::OtherVerdict => Self::conflict(
+                "`attempt` does not match, because each verdict changes it. Your change was not \
+                 applied. Read the record again (`oncegate keys show`), and check that its \
+                 verdict is the one that you want to replace.",
+            ),
             ActionError::OtherAttempt => Self::conflict(
                 "The operation was attempted again after you read the record, so `attempt` no \
                  longer matches. Your change was not applied. Check whether the new attempt was \

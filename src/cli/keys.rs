@@ -125,6 +125,18 @@ mod tests {
     }
 
     #[test]
+    fn replacing_a_verdict_requires_its_attempt_and_a_status() {
+        let replace = |options: &str| parses(&format!("resolve --replace --reason r {options}"));
+
+        assert!(replace("ID --executed --attempt a --status 201"));
+
+        assert!(!replace("ID --executed --attempt a"));
+        assert!(!replace("ID --executed --status 201"));
+        assert!(!replace("ID --not-executed --attempt a"));
+        assert!(!replace("--from f"));
+    }
+
+    #[test]
     fn resolve_from_file_excludes_the_options_for_one_record() {
         assert!(parses("resolve --from f --dry-run"));
 

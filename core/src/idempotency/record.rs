@@ -81,7 +81,8 @@ pub enum Resolver {
 
 impl Resolver {
     /// Returns the prefix that marks this resolver's tokens. A random token matches it with
-    /// probability 2^-32, so a match never allows anything. It is reported, or refuses a verdict.
+    /// probability 2^-32, so a match never lets a request execute. At worst, it lets an operator
+    /// replace the API's response.
     fn token_prefix(self) -> [u8; 4] {
         match self {
             Self::Operator => *b"oper",

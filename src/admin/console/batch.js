@@ -36,6 +36,9 @@ const RECORD_CHANGED =
   "Your verdict was not applied, because the record changed after you listed it. " +
   "A response may have arrived, or another operator may have resolved it; see the audit log.";
 
+const REPLACE =
+  "An operator has resolved it. To give that verdict another response, use `oncegate keys resolve --replace`.";
+
 const OPEN_RECORD = "Open the record to see whether it still needs a verdict.";
 
 /**
@@ -111,7 +114,9 @@ export const isLaterAttempt = (listed, current) => Boolean(current.since) && cur
  */
 function describeConflict(listed, current) {
   if (!current) return RECORD_GONE;
-  return `${isLaterAttempt(listed, current) ? ATTEMPTED_AGAIN : RECORD_CHANGED} ${OPEN_RECORD}`;
+
+  const change = isLaterAttempt(listed, current) ? ATTEMPTED_AGAIN : RECORD_CHANGED;
+  return `${change} ${OPEN_RECORD}${current.resolved_by_operator ? ` ${REPLACE}` : ""}`;
 }
 
 /**

@@ -53,6 +53,12 @@ impl TryFrom<ResolveRequest> for Change {
             .transpose()
             .map_err(|error| format!("{error}."))?;
         let seen = match (request.state, attempt) {
+            (_, Some(attempt)) if request.replace && request.status.is_some() => {
+                Seen::Verdict(attempt)
+            }
+            _ if request.replace => {
+                return Err("`replace` requires `attempt` and `status`.".to_owned());
+            }
             (SeenState::Unknown, _) => Seen::Unknown(attempt),
             (SeenState::Completed, Some(attempt)) => Seen::StoredError(attempt),
             (SeenState::Completed, None) => {

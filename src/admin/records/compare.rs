@@ -30,7 +30,7 @@ pub(super) async fn compare(
 ) -> Result<Json<Comparison>, ApiError> {
     let Change { action, reason } = request.try_into().map_err(ApiError::bad_request)?;
     let OperatorAction::Resolve(
-        Seen::Unknown(Some(attempt)) | Seen::StoredError(attempt),
+        Seen::Unknown(Some(attempt)) | Seen::StoredError(attempt) | Seen::Verdict(attempt),
         resolution,
     ) = action
     else {
@@ -43,6 +43,7 @@ pub(super) async fn compare(
         record_id,
         route: None,
         before: "unavailable",
+        replaced: None,
         force: false,
         reason: &reason,
     };

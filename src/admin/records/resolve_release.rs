@@ -13,7 +13,7 @@ use std::time::Duration;
 use http::StatusCode;
 use oncegate_core::idempotency::{
     ClaimToken, Expect, RecordId, RecordSummary, State, StoredRecord, SwapResult, Write,
-    protocol::operator::{self, ActionError, Lookup, OperatorAction},
+    protocol::operator::{self, ActionError, Lookup, OperatorAction, Seen},
     record::Resolver,
 };
 
@@ -31,6 +31,9 @@ use crate::{
 /// The timeout for [`swap_with_retry`], which keeps retrying for four times this long. The retries
 /// must end within the 10 seconds that an admin request may take.
 const STORE_TIMEOUT: Duration = Duration::from_secs(1);
+
+const REPLACED: &str = "clients may already have got the earlier response, and acted on it; only \
+     later retries get the new one";
 
 /// The state in which an applied change leaves the record.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -98,6 +101,7 @@ impl Change {
             }
         };
 
+        audit.replaced = self.replaced_verdict(current).map(NewState::audit_text);
         let line = audit.changed(&new_state.audit_text());
         if let Lookup::Record(stored) = current
             && stored.is_outcome_unknown()
@@ -105,12 +109,29 @@ impl Change {
             admin.metrics.record_operator_resolution(audit.route);
         }
 
+        let mut warnings = line.warnings().await;
+        if audit.replaced.is_some() {
+            warnings.push(REPLACED.to_owned());
+        }
+
         Ok(StateChange {
             id: record_id.to_string(),
             before: audit.before.to_owned(),
             after: new_state.label().to_owned(),
-            warnings: line.warnings().await,
+            warnings,
         })
+    }
+
+    /// Returns the state in which the earlier verdict left `current`, if this change replaces it.
+    fn replaced_verdict(&self, current: Lookup<'_>) -> Option<NewState> {
+        let (OperatorAction::Resolve(Seen::Verdict(_), _), Lookup::Record(stored)) =
+            (&self.action, current)
+        else {
+            return None;
+        };
+
+        let status = stored.record.state.response()?.status;
+        Some(NewState::Completed { status })
     }
 
     fn audit_entry(&self, operator: Operator, record_id: RecordId) -> AuditEntry<'_> {
@@ -125,6 +146,7 @@ impl Change {
             record_id,
             route: None,
             before: "unavailable",
+            replaced: None,
             force,
             reason: &self.reason,
         }
@@ -273,7 +295,11 @@ impl Failure {
         match self {
             Self::NotAllowed(ActionError::NotFound) => "record not found",
             Self::NotAllowed(ActionError::InProgress) => "request still in progress",
-            Self::NotAllowed(ActionError::AlreadyCompleted) => "outcome already known",
+            Self::NotAllowed(ActionError::AlreadyCompleted | ActionError::AlreadyResolved) => {
+                "outcome already known"
+            }
+            Self::NotAllowed(ActionError::NoVerdict) => "record has no verdict of an operator",
+            Self::NotAllowed(ActionError::OtherVerdict) => "record has another verdict",
             Self::NotAllowed(ActionError::Unreadable) => "record is unreadable",
             Self::NotAllowed(ActionError::OtherAttempt) => "record belongs to another attempt",
             Self::NotAllowed(ActionError::NotUnknown | ActionError::NotStoredError) => {

@@ -4,7 +4,9 @@
 //! state.
 
 use std::{
+    borrow::Cow,
     io::{self, IsTerminal},
+    num::NonZeroUsize,
     path::Path,
 };
 
@@ -67,7 +69,7 @@ pub(super) fn execute(
 /// What the records of the rows that attach a response showed before any row was applied.
 #[derive(Default)]
 struct FirstPass {
-    ids_with_shared_reference: SharingRecords,
+    sharing: SharingRecords,
     /// For each row, whether its verdict applied to its record, which then needs no second read.
     was_applicable: Vec<bool>,
 }
@@ -84,14 +86,18 @@ impl FirstPass {
                 && let Some(record) = client.find_record::<RecordDetails>(row.id)?
             {
                 enforcement.warn_about(&record.info);
-                check.add(row.id, &record.info);
-                let result = compare(verdict, Some(&record));
-                was_applicable[index] = result.category == RowCategory::Applicable;
+
+                let category = compare(verdict, Some(&record)).category;
+                was_applicable[index] = category == RowCategory::Applicable;
+
+                let is_attached = category == RowCategory::AlreadyApplied;
+                let line = NonZeroUsize::new(row.line).filter(|_| !is_attached);
+                check.add(row.id, &record.info, line);
             }
         }
 
         Ok(Self {
-            ids_with_shared_reference: check.finish(client)?,
+            sharing: check.finish(client)?,
             was_applicable,
         })
     }
@@ -158,7 +164,7 @@ impl Batch {
         if result.category != RowCategory::Applicable {
             return Ok(result);
         }
-        if self.first_pass.ids_with_shared_reference.contains(row.id) {
+        if self.first_pass.sharing.contains(row.id) {
             return Ok(RowCategory::Failed.because(shared_reference::REJECTION));
         }
         if self.dry_run {
@@ -178,6 +184,13 @@ impl Batch {
         }
 
         let result = compare(verdict, record.as_ref());
+        if result.category == RowCategory::Applicable
+            && !verdict.request.executed
+            && let Some(record) = &record
+            && let Some(refusal) = self.first_pass.sharing.refuse_release(&record.info)
+        {
+            return Ok(RowCategory::Failed.because(refusal));
+        }
         if result.category != RowCategory::AlreadyApplied {
             return Ok(result);
         }
@@ -208,7 +221,7 @@ impl Batch {
         if comparison.already_applied {
             Ok(result)
         } else if has_response_to_compare {
-            Ok(RowCategory::Failed.because("the record was resolved with a different response"))
+            Ok(RowCategory::Failed.because(OTHER_RESPONSE))
         } else {
             Ok(RowCategory::Failed.because("the record has just changed; run the command again"))
         }
@@ -277,7 +290,7 @@ enum RowCategory {
 #[must_use]
 struct RowResult {
     category: RowCategory,
-    note: &'static str,
+    note: Cow<'static, str>,
 }
 
 impl RowCategory {
@@ -288,16 +301,18 @@ impl RowCategory {
         Self::Failed,
     ];
 
-    fn because(self, note: &'static str) -> RowResult {
+    fn because(self, note: impl Into<Cow<'static, str>>) -> RowResult {
         RowResult {
             category: self,
-            note,
+            note: note.into(),
         }
     }
 }
 
 const UNREADABLE: &str = "the record is unreadable; see `oncegate keys show`";
 const IN_PROGRESS: &str = "the request is still in progress";
+const OTHER_RESPONSE: &str = "the record was resolved with a different response; to correct it, \
+                              use `oncegate keys resolve ID --executed --replace`";
 const NEEDS_ADMIN_TOKEN: &str =
     "the record is resolved, but only the admin token can compare its response";
 const NEEDS_NEWER_INSTANCE: &str =

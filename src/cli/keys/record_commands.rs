@@ -104,6 +104,12 @@ pub(super) struct Resolve {
     #[arg(long, requires = "attempt")]
     stored_error: bool,
 
+    /// Give an operator's earlier verdict another response. Needs --status, and the --attempt that
+    /// `keys show` prints now. Clients may already have acted on the earlier response
+    #[arg(long, requires_all = ["attempt", "status"])]
+    #[arg(conflicts_with_all = ["not_executed", "stored_error", "from"])]
+    replace: bool,
+
     /// Status code to replay, 200 to 599. For a webhook, --executed needs a status, usually 200.
     /// Any other route whose only key is request-hash takes none
     #[arg(long, value_name = "N", conflicts_with = "not_executed")]
@@ -113,7 +119,8 @@ pub(super) struct Resolve {
     #[arg(long, value_name = "BODY|@FILE", requires = "status")]
     body: Option<String>,
 
-    /// Content-Type to replay
+    /// Content-Type to replay. Without it, a JSON object or array gets application/json, and any
+    /// other 4xx or 5xx gets text/plain
     #[arg(long, value_name = "TYPE", requires = "status")]
     content_type: Option<String>,
 
@@ -145,6 +152,7 @@ impl Resolve {
             executed: self.executed,
             attempt: self.attempt.clone(),
             state,
+            replace: self.replace,
             status: self.status,
             body: self.body.as_deref().map(read_text_body).transpose()?,
             content_type: self.content_type.clone(),
@@ -163,7 +171,7 @@ impl Resolve {
             && let Some(record) = record
         {
             let mut check = shared_reference::Check::start();
-            check.add(record_id, &record);
+            check.add(record_id, &record, None);
             if check.finish(&client)?.contains(record_id) {
                 return Err(CliError::failed(shared_reference::REJECTION));
             }

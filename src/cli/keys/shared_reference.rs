@@ -7,11 +7,14 @@
 //! 2. An operator looks up that order ID, finds the victim's order, and attaches its response to
 //!    the attacker's record.
 //! 3. The attacker retries, and receives the victim's response.
+//!
+//! Releasing the victim's record would hide that from the next check, so a file must not do that
+//! either.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     hash::{BuildHasher, RandomState},
-    num::NonZeroU64,
+    num::{NonZeroU64, NonZeroUsize},
 };
 
 use indicatif::ProgressBar;
@@ -36,11 +39,25 @@ pub(super) const REJECTION: &str = "a record of another caller has the same refe
 pub(super) struct SharingRecords {
     hasher: RandomState,
     ids: BTreeSet<u64>,
+    /// For each shared value, the first line of a file that would attach a response to it.
+    lines: BTreeMap<u64, NonZeroUsize>,
 }
 
 impl SharingRecords {
     pub(super) fn contains(&self, id: RecordId) -> bool {
         self.ids.contains(&self.hasher.hash_one(id))
+    }
+
+    /// Returns why `record` must not be released, if a refused response has one of its references.
+    pub(super) fn refuse_release(&self, record: &RecordInfo) -> Option<String> {
+        let values = record.reference_values();
+        let lines = values.filter_map(|value| self.lines.get(&hash_value(&self.hasher, value)));
+
+        Some(format!(
+            "the refused response on line {} has the same reference, and after a release it would \
+             be attached; check whose operation it describes, then use --force",
+            lines.min()?
+        ))
     }
 }
 
@@ -65,13 +82,14 @@ impl Check {
         }
     }
 
-    pub(super) fn add(&mut self, id: RecordId, record: &RecordInfo) {
+    /// `line` is that of a file, unless the record already has the response.
+    pub(super) fn add(&mut self, id: RecordId, record: &RecordInfo, line: Option<NonZeroUsize>) {
         self.has_unreadable |= record.problem.is_some();
 
         let (id, caller) = (self.hasher.hash_one(id), self.hash_caller(record));
         for value in record.reference_values() {
-            let value = self.hash_value(value);
-            self.references.push(Reference { id, value });
+            let value = hash_value(&self.hasher, value);
+            self.references.push(Reference { id, value, line });
 
             let callers = self.callers_by_value.entry(value);
             callers.or_insert(Callers::One(caller)).add(caller);
@@ -99,16 +117,21 @@ impl Check {
         }
         unreadable_references::warn(unreadable, "another caller may have the same reference");
 
-        let mut ids = BTreeSet::new();
-        for Reference { id, value } in self.references {
-            if self.callers_by_value.get(&value) == Some(&Callers::Several) {
-                ids.insert(id);
+        let mut sharing = SharingRecords {
+            hasher: self.hasher,
+            ..SharingRecords::default()
+        };
+        for Reference { id, value, line } in self.references {
+            if self.callers_by_value.get(&value) != Some(&Callers::Several) {
+                continue;
+            }
+
+            sharing.ids.insert(id);
+            if let Some(line) = line {
+                sharing.lines.entry(value).or_insert(line);
             }
         }
-        Ok(SharingRecords {
-            hasher: self.hasher,
-            ids,
-        })
+        Ok(sharing)
     }
 
     pub(super) fn show_progress(&self, count: usize, noun: &str) {
@@ -121,15 +144,11 @@ impl Check {
     fn add_caller_of(&mut self, other: &RecordInfo) {
         let caller = self.hash_caller(other);
         for value in other.reference_values() {
-            let value = self.hash_value(value);
+            let value = hash_value(&self.hasher, value);
             if let Some(callers) = self.callers_by_value.get_mut(&value) {
                 callers.add(caller);
             }
         }
-    }
-
-    fn hash_value(&self, value: &str) -> u64 {
-        self.hasher.hash_one(normalize(value))
     }
 
     fn hash_caller(&self, record: &RecordInfo) -> NonZeroU64 {
@@ -141,6 +160,8 @@ impl Check {
 struct Reference {
     id: u64,
     value: u64,
+    /// See [`Check::add`].
+    line: Option<NonZeroUsize>,
 }
 
 /// The callers whose records have one reference value.
@@ -157,6 +178,10 @@ impl Callers {
             *self = Self::Several;
         }
     }
+}
+
+fn hash_value(hasher: &RandomState, value: &str) -> u64 {
+    hasher.hash_one(normalize(value))
 }
 
 /// Removes differences of case and padding, because the operator or their database may ignore them.

@@ -139,8 +139,8 @@ pub(super) fn read(file: &Path, default_reason: Option<&str>) -> Result<Rows, Cl
     }
     if let Some(line) = parsed.first_line_with_ignored_type {
         output::print_stderr(&format!(
-            "warning: a `body` without `content_type`, as on line {line}, is replayed without a \
-             type; `header:Content-Type` describes the request\n"
+            "warning: a `body` without `content_type`, as on line {line}, does not get the type \
+             in `header:Content-Type`, which describes the request\n"
         ));
     }
     if parsed.errors.is_empty() {
@@ -322,6 +322,7 @@ impl Fields {
             executed,
             attempt: Some(attempt.to_string()),
             state,
+            replace: false,
             status,
             body: body.map(str::to_owned),
             content_type: self.trimmed(Field::ContentType).map(str::to_owned),

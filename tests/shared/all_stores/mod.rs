@@ -33,4 +33,5 @@ mod stored_errors;
 mod takeover;
 mod unknown_count;
 mod upgrade;
+mod verdicts;
 mod waiting;

@@ -1,8 +1,8 @@
 //! Rules for resolving and releasing records by hand.
 //!
 //! Unknown outcomes and stored errors can be resolved, but only as the operator has [`Seen`] them.
-//! Completed and unknown records can be released, but a live claim or an unreadable record requires
-//! `force`.
+//! An operator's verdict can get another response. Completed and unknown records can be released,
+//! but a live claim or an unreadable record requires `force`.
 
 use http::header::CONTENT_TYPE;
 
@@ -45,6 +45,8 @@ pub enum Seen {
     Unknown(Option<Attempt>),
     /// A *stored error*: the API has completed this attempt with a status that [`is_error`].
     StoredError(Attempt),
+    /// An operator's verdict "executed", which has given the record this attempt.
+    Verdict(Attempt),
 }
 
 /// Returns whether a record that the API has completed with `status` can be resolved.
@@ -69,7 +71,7 @@ pub enum ResponseRule {
     /// key does not get the response, for the reason of [`Self::Forbidden`].
     OnlyForKeys,
     /// The route has the `webhook` preset. Without a response, every redelivery would get 409, so
-    /// the sender would keep retrying, and a resolved record takes no second verdict.
+    /// the sender would keep retrying.
     Required,
     /// The route's only key is `request-hash`. The next identical request may be a new order, which
     /// the response would confirm although it is never made.
@@ -139,8 +141,14 @@ pub enum ActionError {
     NotFound,
     /// The claim is live and its holder will store the outcome. Only a forced release is allowed.
     InProgress,
-    /// The record is a success, a cancellation or resolved, so there is nothing to resolve.
+    /// The record is a success, a cancellation or a probe's result, so there is nothing to resolve.
     AlreadyCompleted,
+    /// The record has an operator's verdict, which only a response for [`Seen::Verdict`] replaces.
+    AlreadyResolved,
+    /// The verdict is to replace an operator's, but the record has none.
+    NoVerdict,
+    /// The verdict is to replace an operator's, but not the one that the record has now.
+    OtherVerdict,
     /// The verdict is about another attempt.
     OtherAttempt,
     /// The verdict is about an unknown outcome, but the record is a stored error.
@@ -210,6 +218,11 @@ fn on_completed(
         OperatorAction::Resolve(seen, resolution) => (*seen, resolution),
     };
 
+    if record.token.resolver() == Some(Resolver::Operator) {
+        return on_verdict(seen, resolution, record, token);
+    }
+    seen.check_is_first_verdict()?;
+
     let status = match record.api_status().map(u16::from) {
         Some(status) if is_error(status) => status,
         Some(_) | None => return Err(ActionError::AlreadyCompleted),
@@ -217,7 +230,7 @@ fn on_completed(
     seen.check_attempt(record)?;
 
     match (seen, resolution) {
-        (Seen::Unknown(_), _) => Err(ActionError::NotUnknown),
+        (Seen::Unknown(_) | Seen::Verdict(_), _) => Err(ActionError::NotUnknown),
         (Seen::StoredError(_), Resolution::Executed(None)) if needs_replacement(status) => {
             Err(ActionError::ResponseRequired)
         }
@@ -226,6 +239,24 @@ fn on_completed(
             Ok((Expect::Completed(record.token), write))
         }
     }
+}
+
+/// Only the response can change. Deleting the record takes a release, which says what it risks.
+fn on_verdict(
+    seen: Seen,
+    resolution: &Resolution,
+    record: &Record,
+    token: ClaimToken,
+) -> Result<(Expect, Write), ActionError> {
+    let (Seen::Verdict(attempt), Resolution::Executed(Some(_))) = (seen, resolution) else {
+        return Err(ActionError::AlreadyResolved);
+    };
+    if attempt != Attempt::new(record.token, record.started_at) {
+        return Err(ActionError::OtherVerdict);
+    }
+
+    let write = resolution.to_write(record, token);
+    Ok((Expect::Completed(record.token), write))
 }
 
 fn on_live_claim(action: &OperatorAction, record: &Record) -> Result<(Expect, Write), ActionError> {
@@ -250,10 +281,11 @@ fn on_unknown_outcome(
     let write = match action {
         OperatorAction::Release { .. } => Write::Delete,
         OperatorAction::Resolve(seen, resolution) => {
+            seen.check_is_first_verdict()?;
             seen.check_attempt(record)?;
             match seen {
                 Seen::Unknown(_) => resolution.to_write(record, token),
-                Seen::StoredError(_) => return Err(ActionError::NotStoredError),
+                Seen::StoredError(_) | Seen::Verdict(_) => return Err(ActionError::NotStoredError),
             }
         }
     };
@@ -307,10 +339,19 @@ fn is_same_response(supplied: &StoredResponse, stored: &StoredResponse) -> bool 
 }
 
 impl Seen {
+    fn check_is_first_verdict(self) -> Result<(), ActionError> {
+        match self {
+            Self::Unknown(_) | Self::StoredError(_) => Ok(()),
+            Self::Verdict(_) => Err(ActionError::NoVerdict),
+        }
+    }
+
     fn check_attempt(self, record: &Record) -> Result<(), ActionError> {
         let attempt = match self {
             Self::Unknown(None) => return Ok(()),
-            Self::Unknown(Some(attempt)) | Self::StoredError(attempt) => attempt,
+            Self::Unknown(Some(attempt)) | Self::StoredError(attempt) | Self::Verdict(attempt) => {
+                attempt
+            }
         };
 
         if attempt != Attempt::new(record.token, record.started_at) {
@@ -638,12 +679,13 @@ mod tests {
             completed_with(201),
             completed_with(399),
             stored(cancellation, Duration::ZERO),
-            resolved_by(Resolver::Operator),
             resolved_by(Resolver::Probe),
         ] {
             let refusal = seen_as_it_is(&current).err();
             assert_eq!(refusal, Some(ActionError::AlreadyCompleted), "{current:?}");
         }
+        let refusal = seen_as_it_is(&resolved_by(Resolver::Operator)).err();
+        assert_eq!(refusal, Some(ActionError::AlreadyResolved));
     }
 
     #[test]

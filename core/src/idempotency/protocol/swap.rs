@@ -81,7 +81,8 @@ pub enum Expect {
     /// time, so a record that was rewritten after the probe was sent does not satisfy it.
     UnknownFor(ClaimToken, Duration),
     /// The record has this token and is completed. Used for an operator's verdict on a
-    /// [stored error](super::operator::Seen::StoredError), and for the claim that
+    /// [stored error](super::operator::Seen::StoredError) or on an
+    /// [earlier verdict](super::operator::Seen::Verdict), and for the claim that
     /// [ends a window](super::decide::Decision::EndWindow).
     Completed(ClaimToken),
     /// The record has this token, in any state including completed. Used only for an operator's
@@ -252,7 +253,7 @@ pub enum WriteKind {
     /// Rewrites another request's expired claim as an unknown outcome.
     MarkExpired,
     /// A probe or an operator replaces an unknown outcome with a response, or an operator replaces
-    /// a stored error.
+    /// a stored error or an earlier verdict.
     Resolution,
     /// An operator deletes a record that may belong to a running execution, so this leaves a
     /// tombstone.
