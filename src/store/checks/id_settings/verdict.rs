@@ -159,19 +159,19 @@ impl Mismatch {
 
     /// Like [`Self::between`], for the settings that the store has `accepted`.
     pub(super) fn with_store(accepted: &IdSettings, new: &IdSettings) -> Option<Self> {
-        Some(match Self::between(accepted, new)? {
-            Self::StoreChanged(changes)
-                if let Some(id) = accepted.hash_key_id()
-                    && new.hash_key_id() != Some(id) =>
-            {
-                Self::OtherHashKey {
-                    changes,
-                    accepted: id.to_owned(),
-                    holder: None,
-                }
-            }
-            mismatch => mismatch,
-        })
+        let mismatch = Self::between(accepted, new)?;
+
+        if let Some(id) = accepted.hash_key_id()
+            && new.hash_key_id() != Some(id)
+            && let Self::StoreChanged(changes) = mismatch
+        {
+            return Some(Self::OtherHashKey {
+                changes,
+                accepted: id.to_owned(),
+                holder: None,
+            });
+        }
+        Some(mismatch)
     }
 
     /// Returns how `new` can change the record IDs of `old`, if it can.
