@@ -91,7 +91,8 @@ pub(crate) struct RecordPage {
     pub(crate) cursor: Option<String>,
 }
 
-/// The state of a record. A claim whose lease has expired is unknown.
+/// The state of a record. A claim whose lease has expired is unknown. A duplicate describes a
+/// repeat that shadow mode has forwarded, and is listed only if the query asks for that state.
 #[derive(
     Clone,
     Copy,
@@ -113,6 +114,9 @@ pub(crate) enum RecordState {
     Completed,
     #[default]
     Unreadable,
+    // `keys duplicates` lists these, with other columns.
+    #[value(skip)]
+    Duplicate,
 }
 
 /// A record's metadata. An unreadable record has only `id`, `state` and `problem`, which says why
@@ -124,7 +128,7 @@ pub(crate) struct RecordInfo {
     pub(crate) id: String,
     pub(crate) state: RecordState,
     pub(crate) route: Option<String>,
-    /// When the key was claimed.
+    /// When the key was claimed, or when the repeat of a duplicate arrived.
     #[schemars(extend("format" = "date-time"))]
     pub(crate) since: Option<String>,
     /// Identifies one claim of the key. This opaque value changes when the key is claimed again or
@@ -154,9 +158,24 @@ pub(crate) struct RecordInfo {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(extend("enum" = UnknownReasonKind::VARIANTS))]
     pub(crate) unknown_reason: Option<String>,
-    /// The API's status, if it completed the record or left its outcome unknown.
+    /// The API's status, if it completed the record, left its outcome unknown, or answered the
+    /// repeat of a duplicate.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) upstream_status: Option<u16>,
+    /// In a duplicate, when the request arrived that it repeats.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("format" = "date-time"))]
+    pub(crate) original_since: Option<String>,
+    /// In a duplicate, what had become of that request: a status such as `201`, `running` or
+    /// `unknown`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) original_outcome: Option<String>,
+    /// In a duplicate, what the two outcomes suggest, in the words of the report.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) assessment: Option<String>,
+    /// In a duplicate, whether the assessment is that the operation has probably executed twice.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) probably_executed_twice: Option<bool>,
     /// The status of the stored response. Only the dry run of a purge sets it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) status: Option<u16>,

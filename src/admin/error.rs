@@ -126,6 +126,10 @@ impl From<ActionError> for ApiError {
                  response, send `\"replace\": true` with `status` and the record's current \
                  `attempt` (--executed --replace, with --status and --attempt).",
             ),
+            ActionError::Duplicate => Self::conflict(
+                "This is a duplicate that shadow mode has listed. It affects no retry, so it takes \
+                 no verdict.",
+            ),
             ActionError::NoVerdict => Self::conflict(
                 "The record has no verdict of an operator, so there is none to replace. The API's \
                  own response, a probe's result and a cancellation cannot be replaced. An unknown \

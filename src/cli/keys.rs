@@ -1,6 +1,7 @@
 //! `oncegate keys`: manages records through the admin API, which validates and audits each change.
 
 mod batch;
+mod duplicates;
 mod enforcement;
 mod list;
 mod missing_route;
@@ -37,6 +38,7 @@ pub(super) struct Args {
 #[derive(Debug, Subcommand)]
 enum Command {
     List(list::Args),
+    Duplicates(duplicates::Args),
     Show(record_commands::Show),
     Resolve(record_commands::Resolve),
     Release(record_commands::Release),
@@ -53,6 +55,7 @@ enum Command {
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     match &args.command {
         Command::List(args) => list::execute(args),
+        Command::Duplicates(args) => duplicates::execute(args),
         Command::Show(args) => args.execute(),
         Command::Resolve(args) => args.execute(),
         Command::Release(args) => args.execute(),

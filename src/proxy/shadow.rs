@@ -4,8 +4,10 @@
 //! [`ObservedUpload`] hashes the body as it streams. A detached [`Observer`] task then claims a
 //! *shadow record*, which is separate from the real one and keeps only a status, and reports its
 //! prediction: to execute the request, replay a response, block it while an earlier one runs, or
-//! reject it. Requests that cannot be observed are counted separately.
+//! reject it. Requests that cannot be observed are counted separately. For a repeat, the task also
+//! stores one of the [`duplicates`] that an operator can list.
 
+mod duplicates;
 mod observer;
 mod upload;
 
@@ -118,6 +120,10 @@ impl Forwarded {
         },
         effect: Effect::Unknown,
     };
+
+    fn was_sent(&self) -> bool {
+        self.status.is_some() || self.disposition != Disposition::Release
+    }
 }
 
 /// Forwards a request unprotected and observes it in the background.
@@ -215,6 +221,7 @@ async fn start_observer(
         config: Arc::clone(&context.config),
         inbound: Arc::clone(&context.inbound),
         route: Arc::clone(route),
+        request_id: access.request_id().map(str::to_owned),
     };
     tokio::spawn(async move {
         observer.run(request, forwarded).await;

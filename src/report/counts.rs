@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::document::{Requests, ShadowCounts};
 use crate::{
     answer::IdempotencyStatus::{Cancelled, Replayed},
-    proxy::{ConfigSnapshot, observe::shadow::Duplicate},
+    proxy::{ConfigSnapshot, observe::shadow::StatusPair},
     telemetry::metrics::RouteEvent::StoredServerError,
 };
 
@@ -50,6 +50,9 @@ impl Counts {
                 }
                 for (duplicate, count) in shadow.duplicates {
                     counts.add(&format!("duplicate:{duplicate}"), count);
+                }
+                for (reason, count) in shadow.unlisted {
+                    counts.add(&format!("unlisted:{reason}"), count);
                 }
             }
             Mode::Off => return counts,
@@ -104,7 +107,8 @@ impl Counts {
             would_reject: self.group("would_reject:", is_kind),
             without_key: self.get("without_key"),
             not_observed: self.get("not_observed"),
-            duplicates: self.group("duplicate:", |name| Duplicate::parse(name).is_some()),
+            duplicates: self.group("duplicate:", |name| StatusPair::parse(name).is_some()),
+            unlisted: self.group("unlisted:", is_kind),
             repeated_hashes: self.get("repeated_hashes"),
         }
     }

@@ -189,6 +189,9 @@ pub(crate) struct ShadowCounts {
     pub(crate) not_observed: u64,
     /// Counts by original and duplicate result, such as `201 -> 201`.
     pub(crate) duplicates: BTreeMap<String, u64>,
+    /// The duplicates that `GET /records?state=duplicate` leaves out, by reason.
+    #[serde(default)]
+    pub(crate) unlisted: BTreeMap<String, u64>,
     /// Repeats whose key was a `request-hash`. Each may also be a second, intended operation.
     pub(crate) repeated_hashes: u64,
 }

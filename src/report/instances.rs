@@ -30,6 +30,10 @@ use crate::{
 /// How many instances or differences one finding names.
 const MAX_NAMES: usize = 5;
 
+/// Shadow mode and enforcement have separate records, so neither finds those of the other.
+const UNCOUNTED_REPEATS: &str = "instances differ in this route's mode, so repeats between them \
+                                 are in no count, and not in the list of duplicates";
+
 /// The live instances that share a store and a namespace.
 #[derive(Default)]
 pub(crate) struct Instances {
@@ -146,8 +150,19 @@ impl Instances {
         findings
     }
 
-    /// Sets `differs_on` in those of the `routes` of `own` that enforce.
+    /// Notes in the `routes` of `own` where other instances treat them differently.
     pub(super) fn mark_routes(&self, own: &Status, routes: &mut [RouteReport]) {
+        let mut modes: BTreeMap<&str, Vec<Mode>> = BTreeMap::new();
+        for (name, route) in self.serving().flat_map(|other| &other.routes) {
+            modes.entry(name).or_default().push(route.mode);
+        }
+        for route in routes.iter_mut() {
+            let others = modes.get(&*route.name).into_iter().flatten();
+            if others.copied().any(|mode| mode != route.mode) {
+                route.card.facts.push(UNCOUNTED_REPEATS.to_owned());
+            }
+        }
+
         let differing = Vec::from_iter(self.serving().filter(|other| differ(own, other)));
 
         for route in routes.iter_mut().filter(|one| one.mode == Mode::Enforce) {

@@ -2,13 +2,11 @@
 
 use std::{cmp::Reverse, collections::BTreeMap, sync::Arc, time::Duration};
 
-use http::StatusCode;
 use oncegate_core::{
     idempotency::{
         Policy, ProbePlan,
         policy::{Mode, OnUnknown},
-        protocol::operator,
-        shadow::FirstOutcome,
+        shadow::duplicate::{Assessment, Doubts},
     },
     routes::Route,
 };
@@ -26,9 +24,10 @@ use super::{
 };
 use crate::{
     answer::{Answer, ProblemType},
+    plural::pluralize,
     proxy::{
         observe::{
-            shadow::Duplicate,
+            shadow::{StatusPair, Unlisted},
             tally::{RECENT_MINUTES, Tally},
         },
         protect::probe::verification::{Absence, History},
@@ -289,32 +288,36 @@ impl ShadowCounts {
             predictions.push(predict(count, &format!("rejected: {name}"), class, hint));
         }
 
-        let twice = match self.repeated_hashes {
-            0 => "probably executed twice",
-            _ => "probably executed twice, or two intended orders",
-        };
-        // Shadow mode ignores the conditions on the body, which could have released the key.
-        let after_error = if policy.outcome_reads_body() {
-            "enforcing may have replayed the error"
-        } else {
-            "enforcing would have replayed the error"
+        let doubts = Doubts {
+            is_keyless: self.repeated_hashes > 0,
+            outcome_reads_body: policy.outcome_reads_body(),
         };
         let duplicates = self.duplicates.iter().filter_map(|(label, &count)| {
-            let duplicate = Duplicate::parse(label)?;
-            if duplicate.has_probably_executed_twice() {
-                row(count, label, ExecutedTwice, Some(twice))
-            } else if duplicate.has_succeeded_after_error() {
-                row(count, label, Other, Some(after_error))
-            } else {
-                row(count, label, Other, None)
+            let assessment = match StatusPair::parse(label)? {
+                StatusPair::Answered(original, status) => Assessment::of(original, Some(status)),
+                StatusPair::Unanswered(_) | StatusPair::Other => Assessment::Unclear,
+            };
+
+            let hint = Some(assessment.text(doubts));
+            match assessment {
+                Assessment::ExecutedTwice => row(count, label, ExecutedTwice, hint),
+                Assessment::SucceededAfterError => row(count, label, Other, hint),
+                Assessment::Unclear => row(count, label, Other, None),
             }
+        });
+
+        let unlisted = self.unlisted.iter().map(|(reason, &count)| {
+            // A later build may have more reasons.
+            let reason = reason.parse().map(Unlisted::text).unwrap_or(reason);
+            let repeats = pluralize(count, "repeat");
+            format!("the list of duplicates leaves out {repeats}, because {reason}")
         });
 
         Card {
             counts: counts.into_iter().flatten().collect(),
             predictions: predictions.into_iter().flatten().collect(),
             duplicates: duplicates.collect(),
-            facts: Vec::new(),
+            facts: unlisted.collect(),
         }
     }
 
@@ -341,37 +344,17 @@ impl ShadowCounts {
     }
 }
 
-impl Duplicate {
-    fn has_probably_executed_twice(self) -> bool {
+impl Unlisted {
+    fn text(self) -> &'static str {
         match self {
-            Self::Answered(FirstOutcome::Completed(first), second) => {
-                // A first request keeps a 307 or 308 only if its route stores that status.
-                let is_stored_redirect = matches!(first.as_u16(), 307 | 308) && second == first;
-                is_stored_redirect || (confirms(first) && confirms(second))
-            }
-            Self::Answered(FirstOutcome::Running | FirstOutcome::Unknown, second) => {
-                confirms(second)
-            }
-            Self::Unanswered(_) | Self::Other => false,
+            Self::Refused => "the API answered with a 4xx",
+            Self::NotSent => "the API could not be reached",
+            Self::Limit => "it has at most ten for one operation",
+            Self::StoreHalfFull => "the store was half full",
+            Self::StoreSuspended => "the store was suspended",
+            Self::StoreFailed => "the store failed",
         }
     }
-
-    fn has_succeeded_after_error(self) -> bool {
-        match self {
-            Self::Answered(FirstOutcome::Completed(first), second) => {
-                operator::is_error(first.as_u16()) && confirms(second)
-            }
-            Self::Answered(FirstOutcome::Running | FirstOutcome::Unknown, _)
-            | Self::Unanswered(_)
-            | Self::Other => false,
-        }
-    }
-}
-
-/// Returns whether `status` probably means that the operation has succeeded. A form is usually
-/// confirmed with a redirect.
-fn confirms(status: StatusCode) -> bool {
-    matches!(status.as_u16(), 200..300 | 302 | 303)
 }
 
 #[expect(clippy::wildcard_enum_match_arm, reason = "few types are special")]

@@ -247,14 +247,14 @@ impl Kind<'_> {
 
             Self::Risk(risk) => risk.remedy(),
             Self::ShadowDuplicates { has_hashes, .. } if *has_hashes => {
-                "identical requests may also be two intended orders, of which enforcing would make \
-                 one; check the API first (docs/guides/without-keys.md, or for a form \
-                 docs/guides/html-forms.md)"
+                "`oncegate keys duplicates` lists them; identical requests may also be two \
+                 intended orders, of which enforcing would make one, so check the API first \
+                 (docs/guides/without-keys.md, or for a form docs/guides/html-forms.md)"
             }
             Self::ShadowDuplicates { .. } => {
-                "check in the API whether these were repeats, or separate operations that share a \
-                 key, which enforcing would drop; if they were repeats, set mode = 'enforce' \
-                 (docs/guides/shadow-rollout.md)"
+                "`oncegate keys duplicates` lists them; check in the API whether these were \
+                 repeats, or separate operations that share a key, which enforcing would drop; if \
+                 they were repeats, set mode = 'enforce' (docs/guides/shadow-rollout.md)"
             }
             Self::SuspectedDuplicates(_) => DUPLICATE_REMEDY,
             Self::ChangedHeader(_) => {

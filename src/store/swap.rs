@@ -13,6 +13,7 @@ use oncegate_core::idempotency::{
     ClaimToken, Expect, Record, RecordId, RecordPhase, State, StateKind, StoredRecord, SwapResult,
     Write, WriteKind,
     protocol::swap::{Predicate, Transition},
+    shadow::duplicate::Duplicate,
 };
 
 use super::{
@@ -198,7 +199,11 @@ impl Store {
         // A cancellation counts although it is small, because no upstream slows a flood of them.
         let response_size = write.response_size();
         let is_cancellation = write.record().is_some_and(|new| new.state.is_cancelled());
-        let counts_toward_usage = is_cancellation || response_size >= MIN_ESTIMATED_BYTES;
+        // A duplicate counts so that a flood of them stops at their share of the store.
+        let is_duplicate =
+            matches!(write, Write::Claim(new) if Duplicate::in_record(new).is_some());
+        let counts_toward_usage =
+            is_cancellation || is_duplicate || response_size >= MIN_ESTIMATED_BYTES;
         let pending_usage = if counts_toward_usage {
             let bytes = response_size.max(MIN_ESTIMATED_BYTES);
             Some(self.usage.begin_write(bytes as u64))

@@ -7,6 +7,7 @@
 //!
 //! `proxy::shadow` observes the requests, and the admin API and `oncegate report` show the totals.
 
+pub mod duplicate;
 mod unmatched_paths;
 
 use std::time::Duration;

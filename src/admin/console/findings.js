@@ -6,10 +6,11 @@ import { capitalized, element, sentence, withCode } from "./dom.js";
 /** Each severity has a mark, so that its color is never the only sign. */
 const MARKS = { note: "i", warning: "!", error: "✕" };
 
-/** The kinds whose next step is a list of records. The link takes the place of the remedy. */
+/** The kinds whose next step is a list of records. The link usually takes the place of the remedy. */
 const LINKS = {
   unresolved: { href: "#unknown", text: "the requests that may have run" },
   "stored-server-error": { href: "#errors", text: "the server errors" },
+  "shadow-duplicates": { href: "#duplicates", text: "the duplicates", keepsRemedy: true },
 };
 
 const mark = (severity) => element("span", { class: "mark", role: "img", "aria-label": severity }, MARKS[severity]);
@@ -45,8 +46,8 @@ export function notice({ kind, severity, has_ended, title, details, remedy }, su
   node.classList.toggle("ended", has_ended);
 
   const link = LINKS[kind];
+  if (remedy && !isReadOnly() && (!link || link.keepsRemedy)) node.append(element("p", {}, ...sentence(remedy)));
   if (link)
     node.append(element("a", { href: link.href }, isReadOnly() ? capitalized(link.text) : `Review ${link.text}`));
-  else if (remedy && !isReadOnly()) node.append(element("p", {}, ...sentence(remedy)));
   return node;
 }

@@ -1,7 +1,7 @@
 // Describes one record, and shows the details dialog.
 
 import { findRecord, isReadOnly, mayShowResponses, request } from "./api.js";
-import { absoluteTime, byId, element, routeLabel, showNotice, untrusted, untrustedBlock } from "./dom.js";
+import { absoluteTime, byId, capitalized, element, routeLabel, showNotice, untrusted, untrustedBlock } from "./dom.js";
 
 const UNKNOWN_CAUSES = {
   response_lost: "no answer",
@@ -25,6 +25,8 @@ export function stateBadge(record) {
     }
     case "completed":
       return completedBadge(record);
+    case "duplicate":
+      return badge(record.probably_executed_twice ? "error" : "warning", capitalized(record.assessment));
     // The admin API has no such state. A row gets it if its record disappears.
     case "gone":
       return badge("neutral", "Released or expired");
@@ -41,6 +43,12 @@ function completedBadge({ cancelled, resolved_by_operator, resolved_by_probe, up
   if (upstream_status >= 400) return badge("neutral", "Rejected by the API");
   // This does not say "succeeded", because an API can report a failure inside a 200.
   return badge("success", "Completed");
+}
+
+/** Returns the API's status, if any. A duplicate has that of its original first. */
+export function statusText({ state, original_outcome, upstream_status }) {
+  if (state !== "duplicate") return upstream_status?.toString();
+  return `${original_outcome} → ${upstream_status ?? "no response"}`;
 }
 
 const isStoredError = (record) => record.state === "completed" && record.upstream_status >= 400;
@@ -91,18 +99,20 @@ export const recordUrl = (record) => new URL(`${RECORD_PREFIX}${record.id}`, loc
  * `listed` is the record as its row shows it, if it has one.
  */
 export function showDetails(record, listed = record) {
+  const isDuplicate = record.state === "duplicate";
   const expiry = record.expires_at && absoluteTime(record.expires_at);
   const fields = [
     ...references(record),
     ["Stamp", record.stamp],
     ["State", stateBadge(record)],
-    ["API status", record.upstream_status?.toString()],
+    ["API status", statusText(record)],
     ["Problem", record.problem],
     ["Route", routeLabel(record.route)],
     ["Method", record.method],
     ["Path", record.path],
+    ["Original received", record.original_since && absoluteTime(record.original_since)],
     ["Received", record.since && absoluteTime(record.since)],
-    ["Expires", expiry && element("span", {}, expiry, "; a later retry executes")],
+    ["Expires", expiry && element("span", {}, expiry, isDuplicate ? "" : "; a later retry executes")],
     ["Request ID", record.request_id],
     ["Trace ID", record.trace_id],
     ["Record ID", record.id],
@@ -116,7 +126,7 @@ export function showDetails(record, listed = record) {
   }
   byId("details-fields").replaceChildren(...nodes);
 
-  const hasResponse = record.upstream_status || (record.response?.status && !record.cancelled);
+  const hasResponse = !isDuplicate && (record.upstream_status || (record.response?.status && !record.cancelled));
   byId("details-response").replaceChildren(...(hasResponse && mayShowResponses() ? [responseButton(record)] : []));
 
   // What the operator has looked up for the row says nothing about a later attempt.

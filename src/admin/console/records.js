@@ -5,7 +5,7 @@
 // to records that the operator has not checked.
 
 import { findRecord, isReadOnly } from "./api.js";
-import { byId, countRecords, element, showNotice, untrusted } from "./dom.js";
+import { byId, countRecords, element, routeLabel, showNotice, untrusted } from "./dom.js";
 import { listWarning, parseList, pastedList } from "./list.js";
 import { RECORD_PREFIX, displayName, showDetails } from "./record.js";
 import { confirmResolution } from "./resolve.js";
@@ -20,6 +20,7 @@ const NO_RECORD = "A refused request leaves no record, and a record may have bee
 const RECORD_GONE = "The record is gone: it has expired or was released. A retry will execute.";
 const WHAT_IS_SEARCHED = "Only references and IDs are searched. A route's “reference” setting chooses its references.";
 const LOOK_UNDER_ALL = "Other records are under All.";
+const UNLISTED_REPEATS = "The overview counts the repeats that this list leaves out.";
 const ASK_FOR_VERDICTS = "Look each one up in your backend, then record the result.";
 const PARTIAL_OMITTED =
   `Every exact match is listed, but only ${MAX_PARTIAL_MATCHES} of the records that contain the text. ` +
@@ -55,6 +56,16 @@ const VIEWS = {
     empty: `There are no records. ${NO_RECORD}`,
     noMatch: "No record matches",
     noMatchHint: NO_RECORD,
+  },
+  "#duplicates": {
+    filter: { state: "duplicate" },
+    isScan: true,
+    description:
+      "Shadow mode has forwarded these repeats in the last seven days. " +
+      "oncegate sees only statuses, so count each order in your backend before you refund it.",
+    empty: `There are no duplicates. ${UNLISTED_REPEATS}`,
+    noMatch: "No duplicate matches",
+    noMatchHint: UNLISTED_REPEATS,
   },
 };
 
@@ -245,8 +256,20 @@ async function loadMatches(query, signal) {
   showStatus({
     progress: progress() && `${progress()}. The search has finished.`,
     noMatch: noMatchText(query, list),
-    warning: list && records.length ? listWarning(list, records) : warning,
+    warning: list && records.length ? listWarning(list, records) : warning || unnamedWarning(records),
   });
+}
+
+/** Returns the warning about those `records` that are duplicates without a reference, or "" for none. */
+function unnamedWarning(records) {
+  const unnamed = records.filter((record) => record.state === "duplicate" && !record.references && !record.problem);
+  if (!unnamed.length) return "";
+
+  const routes = [...new Set(unnamed.map((record) => routeLabel(record.route)))].join(", ");
+  return (
+    `Rows of ${routes} name no order, because the route had no “reference”, or the requests lacked that field. ` +
+    "Look for them by time or request ID, and set “reference” for later duplicates."
+  );
 }
 
 /** Waits for the operator, because a browser cannot hold a row for every record of a large store. */

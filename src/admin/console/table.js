@@ -12,7 +12,16 @@ import {
   untrusted,
 } from "./dom.js";
 import { copiedList } from "./list.js";
-import { displayName, isResolvable, recordUrl, referenceValues, references, shortId, stateBadge } from "./record.js";
+import {
+  displayName,
+  isResolvable,
+  recordUrl,
+  referenceValues,
+  references,
+  shortId,
+  stateBadge,
+  statusText,
+} from "./record.js";
 
 const EXPIRY_WARNING_MS = 3_600_000;
 
@@ -97,8 +106,8 @@ function newRow(record) {
     element("td", {}, ...referenceLines(record)),
     element("td", { class: "route" }, routeLabel(record.route ?? "")),
     element("td", {}, stateBadge(record)),
-    element("td", {}, record.upstream_status ?? element("span", { class: "muted" }, "None")),
-    element("td", {}, record.since ? absoluteTime(record.since) : ""),
+    element("td", {}, statusText(record) ?? element("span", { class: "muted" }, "None")),
+    element("td", {}, record.since ? absoluteTime(record.since) : "", originalLine(record)),
     element("td", { class: isUrgent ? "error" : "" }, expiry, urgency),
     element("td", {}, detailsLink(record)),
   );
@@ -109,6 +118,9 @@ function newRow(record) {
 
   return { record, node, checkbox };
 }
+
+const originalLine = ({ original_since }) =>
+  original_since ? element("div", { class: "muted" }, "Original: ", absoluteTime(original_since)) : "";
 
 /** Returns one node per reference, or a substitute if the record has no readable reference. */
 function referenceLines(record) {

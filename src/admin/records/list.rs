@@ -6,7 +6,9 @@
 use std::time::Duration;
 
 use http::StatusCode;
-use oncegate_core::idempotency::{Record, WallMillis, record::details::References};
+use oncegate_core::idempotency::{
+    Record, WallMillis, record::details::References, shadow::duplicate::Duplicate,
+};
 use tokio::{task::yield_now, time::Instant};
 
 use super::{
@@ -132,7 +134,9 @@ async fn read_page(
 ) -> Result<Option<Page>, StoreError> {
     let is_indexed = match query.state {
         Some(RecordState::Unknown | RecordState::Claimed) => true,
-        Some(RecordState::Completed | RecordState::Unreadable) | None => false,
+        Some(RecordState::Completed | RecordState::Unreadable | RecordState::Duplicate) | None => {
+            false
+        }
     };
     let continues_scan = match cursor {
         Cursor::Start | Cursor::After(_) => false,
@@ -262,14 +266,16 @@ fn matches_query(query: &ListQuery, search: &Search, entry: &ListedRecord) -> Op
 }
 
 fn matches_state_and_route(query: &ListQuery, entry: &ListedRecord) -> bool {
-    let (state, route) = match &entry.summary {
-        // Shadow mode records never need resolving, and `/report` summarizes them.
-        Ok(summary) if summary.route.is_shadow() => return false,
-        Ok(summary) => (view::state(summary), Some(&*summary.route.0)),
-        Err(_) => (RecordState::Unreadable, None),
-    };
+    let has_state = |state| query.state.is_none_or(|wanted| wanted == state);
+    let has_route = |route: &str| query.route.as_ref().is_none_or(|wanted| wanted == route);
 
-    let wanted_route = query.route.as_deref();
-    query.state.is_none_or(|wanted| state == wanted)
-        && wanted_route.is_none_or(|wanted| route == Some(wanted))
+    match &entry.summary {
+        // Other shadow records never need resolving, and `/report` summarizes them.
+        Ok(summary) if summary.route.is_shadow() => {
+            query.state == Some(RecordState::Duplicate)
+                && Duplicate::in_summary(summary).is_some_and(|found| has_route(&found.route.0))
+        }
+        Ok(summary) => has_state(view::state(summary)) && has_route(&summary.route.0),
+        Err(_) => has_state(RecordState::Unreadable) && query.route.is_none(),
+    }
 }

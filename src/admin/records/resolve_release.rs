@@ -15,6 +15,7 @@ use oncegate_core::idempotency::{
     ClaimToken, Expect, RecordId, RecordSummary, State, StoredRecord, SwapResult, Write,
     protocol::operator::{self, ActionError, Lookup, OperatorAction, Seen},
     record::Resolver,
+    shadow::duplicate::Duplicate,
 };
 
 use super::change::Change;
@@ -286,6 +287,7 @@ fn state_label(current: Lookup<'_>) -> &'static str {
     match current {
         Lookup::NotFound => "free",
         Lookup::Unreadable => "unreadable",
+        Lookup::Record(stored) if Duplicate::in_record(&stored.record).is_some() => "duplicate",
         Lookup::Record(stored) => RecordSummary::from(stored).effective_state().label(),
     }
 }
@@ -298,6 +300,7 @@ impl Failure {
             Self::NotAllowed(ActionError::AlreadyCompleted | ActionError::AlreadyResolved) => {
                 "outcome already known"
             }
+            Self::NotAllowed(ActionError::Duplicate) => "record is a duplicate",
             Self::NotAllowed(ActionError::NoVerdict) => "record has no verdict of an operator",
             Self::NotAllowed(ActionError::OtherVerdict) => "record has another verdict",
             Self::NotAllowed(ActionError::Unreadable) => "record is unreadable",

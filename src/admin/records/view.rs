@@ -12,6 +12,7 @@ use oncegate_core::idempotency::{
         codec::DecodeError,
         details::{KEPT_PATH, References, RequestDetails},
     },
+    shadow::duplicate::{Assessment, Duplicate},
 };
 
 use crate::{
@@ -34,11 +35,15 @@ pub(super) fn details(
     let resolver = record.token.resolver();
     let response_rule = admin.response_rule(record);
 
+    let info = info_with_status(id, stored, now);
+    let response = record.state.response();
+    let response = response.filter(|_| info.state != RecordState::Duplicate);
+
     RecordDetails {
-        info: info_with_status(id, stored, now),
+        info,
         lease_seconds: record.lease.as_secs_f64(),
         retention_seconds: record.retention.as_secs_f64(),
-        response: record.state.response().map(response_info),
+        response: response.map(response_info),
         cancelled: record.state.is_cancelled(),
         resolved_by_operator: resolver == Some(Resolver::Operator),
         resolved_by_probe: resolver == Some(Resolver::Probe),
@@ -82,7 +87,32 @@ pub(super) fn info(id: &RecordId, summary: &RecordSummary, now: WallMillis) -> R
     if let Some(details) = &summary.details {
         add_request_details(&mut info, details);
     }
-    info
+
+    match Duplicate::in_summary(summary) {
+        Some(duplicate) => duplicate_info(&duplicate, info),
+        None => info,
+    }
+}
+
+/// Keeps only those members of the record's `info` that say something about a duplicate.
+fn duplicate_info(duplicate: &Duplicate, info: RecordInfo) -> RecordInfo {
+    let assessment = duplicate.assessment();
+
+    RecordInfo {
+        state: RecordState::Duplicate,
+        route: Some(printable(&duplicate.route.0)),
+        upstream_status: duplicate.status.map(u16::from),
+        original_since: Some(rfc3339(duplicate.original_at)),
+        original_outcome: Some(duplicate.original.as_str().to_owned()),
+        assessment: Some(assessment.text(duplicate.doubts).to_owned()),
+        probably_executed_twice: Some(assessment == Assessment::ExecutedTwice),
+        attempt: None,
+        caller: None,
+        unknown_reason: None,
+        changed_at: None,
+        lease_expires_at: None,
+        ..info
+    }
 }
 
 /// Sets the `*_at` members. They are approximate, because they combine the age that the store

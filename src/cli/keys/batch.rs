@@ -309,6 +309,7 @@ impl RowCategory {
     }
 }
 
+const DUPLICATE: &str = "this is a duplicate that shadow mode has listed, which takes no verdict";
 const UNREADABLE: &str = "the record is unreadable; see `oncegate keys show`";
 const IN_PROGRESS: &str = "the request is still in progress";
 const OTHER_RESPONSE: &str = "the record was resolved with a different response; to correct it, \
@@ -391,7 +392,7 @@ fn compare_with_unknown(verdict: &Verdict, is_same_attempt: bool) -> RowResult {
 }
 
 fn compare_executed(verdict: &Verdict, record: Option<&RecordDetails>) -> RowResult {
-    use RecordState::{Claimed, Completed, Unknown, Unreadable};
+    use RecordState::{Claimed, Completed, Duplicate, Unknown, Unreadable};
     use RowCategory::{AlreadyApplied, Failed};
 
     let Some(record) = record else {
@@ -401,6 +402,7 @@ fn compare_executed(verdict: &Verdict, record: Option<&RecordDetails>) -> RowRes
 
     match record.info.state {
         Unreadable => Failed.because(UNREADABLE),
+        Duplicate => Failed.because(DUPLICATE),
         Unknown => compare_with_unknown(verdict, is_same_attempt),
         Claimed if is_same_attempt => Failed.because(IN_PROGRESS),
         Completed if record.cancelled => {
@@ -419,7 +421,7 @@ fn compare_executed(verdict: &Verdict, record: Option<&RecordDetails>) -> RowRes
 /// record, a cancellation, and a later attempt that is running or has succeeded therefore all count
 /// as `AlreadyApplied`.
 fn compare_not_executed(verdict: &Verdict, record: Option<&RecordDetails>) -> RowResult {
-    use RecordState::{Claimed, Completed, Unknown, Unreadable};
+    use RecordState::{Claimed, Completed, Duplicate, Unknown, Unreadable};
     use RowCategory::{AlreadyApplied, Failed};
 
     let Some(record) = record else {
@@ -429,6 +431,7 @@ fn compare_not_executed(verdict: &Verdict, record: Option<&RecordDetails>) -> Ro
 
     match record.info.state {
         Unreadable => Failed.because(UNREADABLE),
+        Duplicate => Failed.because(DUPLICATE),
         Unknown => compare_with_unknown(verdict, is_same_attempt),
         Claimed if is_same_attempt => Failed.because(IN_PROGRESS),
         Completed if record.cancelled => {

@@ -74,7 +74,7 @@ pub(super) struct Args {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-enum Format {
+pub(super) enum Format {
     /// Human-readable text
     Text,
     /// A single JSON document
@@ -86,80 +86,140 @@ enum Format {
 const SEARCH_HINT: &str = "hint: only references and IDs are searched. An idempotency key is found \
     only if its route had `reference = [\"key\"]`; otherwise use `oncegate keys show --key KEY`\n";
 
+/// How a kind of record is printed.
+pub(super) struct Layout {
+    pub(super) table_header: fn() -> String,
+    pub(super) table_row: fn(&RecordInfo) -> String,
+    /// The CSV columns before the references. Each is a member of [`RecordInfo`], or stays empty.
+    ///
+    /// They precede every cell that a client chooses. A spreadsheet drops the quotes of such a cell
+    /// when it saves, and may split the cell when it opens the file again. The parts then move only
+    /// into the columns to its right.
+    pub(super) first_columns: &'static [&'static str],
+    pub(super) last_columns: &'static [&'static str],
+    /// What to say instead of an empty table.
+    pub(super) empty: &'static str,
+}
+
+const LAYOUT: Layout = Layout {
+    table_header: || table_row(TABLE_HEADER),
+    table_row: describe,
+    // These are all that `keys resolve --from` reads.
+    first_columns: &[
+        "id",
+        "attempt",
+        "state",
+        "status",
+        "body",
+        "content_type",
+        "reason",
+        "verdict",
+    ],
+    last_columns: &[
+        "route",
+        "method",
+        "path",
+        "since",
+        "expires_at",
+        "unknown_reason",
+        "upstream_status",
+        "request_id",
+        "trace_id",
+    ],
+    empty: "no records\n",
+};
+
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
-    let client = args.connection.client()?;
     let limit = args.limit.unwrap_or(usize::MAX);
-    let mut filters = ListQuery {
-        state: args.state,
-        route: args.route.clone(),
-        search: args.search.clone(),
-        status: (!args.status.is_empty()).then(|| args.status.join(",")),
-        upstream_status: Some(true),
-        ..ListQuery::default()
-    };
-
-    // An age would mean a later time for each page.
-    if args.older_than.is_some() || args.newer_than.is_some() {
-        let now = client.now()?;
-        filters.older_than = args.older_than.map(|age| Age::At(age.to_time(now)));
-        filters.newer_than = args.newer_than.map(|age| Age::At(age.to_time(now)));
-    }
-
     let listing = Listing {
-        client: &client,
-        filters,
+        client: &args.connection.client()?,
+        filters: ListQuery {
+            state: args.state,
+            route: args.route.clone(),
+            search: args.search.clone(),
+            status: (!args.status.is_empty()).then(|| args.status.join(",")),
+            older_than: args.older_than,
+            newer_than: args.newer_than,
+            upstream_status: Some(true),
+            ..ListQuery::default()
+        },
         limit,
+        layout: &LAYOUT,
     };
-    let mut printer = Printer::new();
-    let (result, failed_ending) = match args.format {
-        Format::Text => (listing.print_table(&mut printer), INCOMPLETE),
-        Format::Json => (listing.print_json(&mut printer), INCOMPLETE),
-        Format::Csv => (listing.print_csv(&mut printer), csv_export::INCOMPLETE),
-    };
-    let totals = match result {
-        Ok(totals) => totals,
-        Err(interruption) => return printer.abort(interruption, failed_ending),
-    };
-    drop(printer);
 
-    if args.format == Format::Text && totals.records == 0 {
-        output::print_stderr("no records\n");
-    }
-    if totals.records == 0 && args.search.is_some() {
-        output::print_stderr(SEARCH_HINT);
-    }
-    if totals.records == 0
-        && let Some(route) = &args.route
-    {
-        missing_route::warn(&client, route);
-    }
-    unreadable_references::warn(totals.unreadable_references, "a search can miss a match");
-    if totals.may_be_truncated {
-        output::print_stderr(&format!(
-            "there may be more than {limit} records; raise --limit to see them\n"
-        ));
-    }
-    Ok(Exit::Ok)
+    listing.print(args.format, |totals| {
+        if totals.records == 0 && args.search.is_some() {
+            output::print_stderr(SEARCH_HINT);
+        }
+        if totals.may_be_truncated {
+            output::print_stderr(&format!(
+                "there may be more than {limit} records; raise --limit to see them\n"
+            ));
+        }
+    })
 }
 
 /// The distinct records that match `filters`, up to a limit.
-struct Listing<'a> {
-    client: &'a AdminClient,
-    filters: ListQuery,
-    limit: usize,
+pub(super) struct Listing<'a> {
+    pub(super) client: &'a AdminClient,
+    pub(super) filters: ListQuery,
+    pub(super) limit: usize,
+    pub(super) layout: &'static Layout,
 }
 
 /// What one reading of a [`Listing`] has found.
 #[derive(Default)]
-struct Totals {
-    records: usize,
+pub(super) struct Totals {
+    pub(super) records: usize,
     /// The number of records whose references cannot be read.
     unreadable_references: usize,
+    /// The routes of the records that have no references at all.
+    pub(super) routes_without_reference: BTreeSet<String>,
     /// Whether the limit has been reached, and records or pages are left over.
     may_be_truncated: bool,
 }
 
 impl Listing<'_> {
+    /// Prints the records. Once all are printed, `comment` may add to the warnings.
+    pub(super) fn print(
+        mut self,
+        format: Format,
+        comment: impl FnOnce(&Totals),
+    ) -> Result<Exit, CliError> {
+        // An age would mean a later time for each page.
+        let ages = [&mut self.filters.older_than, &mut self.filters.newer_than];
+        if ages.iter().any(|age| age.is_some()) {
+            let now = self.client.now()?;
+            for age in ages.into_iter().flatten() {
+                *age = Age::At(age.to_time(now));
+            }
+        }
+
+        let mut printer = Printer::new();
+        let (result, failed_ending) = match format {
+            Format::Text => (self.print_table(&mut printer), INCOMPLETE),
+            Format::Json => (self.print_json(&mut printer), INCOMPLETE),
+            Format::Csv => (self.print_csv(&mut printer), csv_export::INCOMPLETE),
+        };
+        let totals = match result {
+            Ok(totals) => totals,
+            Err(interruption) => return printer.abort(interruption, failed_ending),
+        };
+        drop(printer);
+
+        if format == Format::Text && totals.records == 0 {
+            output::print_stderr(self.layout.empty);
+        }
+        if totals.records == 0
+            && let Some(route) = &self.filters.route
+        {
+            missing_route::warn(self.client, route);
+        }
+        unreadable_references::warn(totals.unreadable_references, "a search can miss a match");
+        comment(&totals);
+        Ok(Exit::Ok)
+    }
+
     /// Passes the records of each page to `visit`, unless the page adds none.
     fn read(
         &self,
@@ -191,6 +251,11 @@ impl Listing<'_> {
             records.truncate(room);
             totals.records += records.len();
 
+            let unnamed = records.iter();
+            let unnamed = unnamed.filter(|one| one.references.is_empty() && one.problem.is_none());
+            let routes = unnamed.filter_map(|record| record.route.clone());
+            totals.routes_without_reference.extend(routes);
+
             if !records.is_empty() {
                 visit(printer, records)?;
             }
@@ -204,9 +269,11 @@ impl Listing<'_> {
     fn print_table(&self, printer: &mut Printer) -> Result<Totals, Interruption> {
         self.read(printer, |printer, records| {
             if !printer.has_printed() {
-                printer.print(&table_row(TABLE_HEADER))?;
+                printer.print(&(self.layout.table_header)())?;
             }
-            printer.print(&table_rows(&records))
+            printer.print(&String::from_iter(
+                records.iter().map(self.layout.table_row),
+            ))
         })
     }
 
@@ -282,19 +349,15 @@ const TABLE_HEADER: [&str; 7] = [
     "REQUEST",
 ];
 
-fn table_rows(records: &[RecordInfo]) -> String {
-    let mut text = String::new();
-    for record in records {
-        let state = record.state.as_ref();
-        let since = record.since.as_deref().unwrap_or("-");
-        let route = record.route.as_deref().unwrap_or("-");
-        let status = status_cell(record.upstream_status);
-        let reason = describe_reason(record);
-        let request = describe_request(record);
+fn describe(record: &RecordInfo) -> String {
+    let state = record.state.as_ref();
+    let since = record.since.as_deref().unwrap_or("-");
+    let route = record.route.as_deref().unwrap_or("-");
+    let status = status_cell(record.upstream_status);
+    let reason = describe_reason(record);
+    let request = describe_request(record);
 
-        text += &table_row([&record.id, state, since, route, &status, reason, &request]);
-    }
-    text
+    table_row([&record.id, state, since, route, &status, reason, &request])
 }
 
 /// Says why the outcome is unknown, why the record cannot be read, or why it has no status.

@@ -251,7 +251,7 @@ fn describe(record: &Value) -> String {
             Value::Object(object) => describe_object(object),
             Value::Bool(true) | Value::Number(_) | Value::Array(_) => value.to_string(),
         };
-        text += &format!("{label:<22}{description}\n");
+        text += &format!("{label:<21} {description}\n");
     }
     text
 }

@@ -11,13 +11,17 @@ use oncegate_core::{
         Claim, IdentifiedRequest, RecordId, RequestDetails, RouteName,
         effect::Effect,
         record::details::References,
-        shadow::{FirstOutcome, LOG_TARGET, NOT_OBSERVED, ShadowDecision},
+        shadow::{FirstOutcome, LOG_TARGET, NOT_OBSERVED, ShadowDecision, duplicate::Duplicate},
     },
     routes::Route,
 };
 use parking_lot::Mutex;
 
-use super::{durations::RecentDurations, shadow::ShadowStats, tally::Counters};
+use super::{
+    durations::RecentDurations,
+    shadow::{ShadowStats, Unlisted},
+    tally::Counters,
+};
 use crate::{
     answer::{Answer, IdempotencyStatus, ProblemType},
     fault::Cause,
@@ -197,6 +201,10 @@ impl RouteObservations {
             status = status.map(|status| status.as_u16()),
             record_id = record_id.map(tracing::field::display), "shadow"
         );
+    }
+
+    pub(crate) fn record_duplicate(&self, duplicate: &Duplicate, unlisted: Option<Unlisted>) {
+        self.state.lock().shadow.add_duplicate(duplicate, unlisted);
     }
 
     /// Counts a request on a shadow route whose `request-hash` equals that of an earlier one.

@@ -9,6 +9,8 @@
 //! | Is still executing. | `would_block` |
 //! | Has an unknown outcome. | `would_reject`, with the reason `outcome-unknown` |
 //!
+//! With `unknown = "retry"`, the repeat of an unknown outcome counts too, although it would execute.
+//!
 //! A request that reuses a key with other credentials is not counted as a duplicate, but it too may
 //! execute an operation again. A *repeat* is either such a request or a duplicate.
 
@@ -18,7 +20,7 @@ use http::{HeaderMap, StatusCode};
 use oncegate_core::idempotency::{
     Policy, Rejection,
     record::response::is_success,
-    shadow::{FirstOutcome, ShadowDecision},
+    shadow::{FirstOutcome, ShadowDecision, duplicate::Duplicate},
 };
 
 use crate::{
@@ -38,15 +40,29 @@ pub(crate) struct ShadowStats {
     pub(crate) would_block: u64,
     pub(crate) would_reject: BTreeMap<ProblemType, u64>,
     pub(crate) not_observed: u64,
-    pub(crate) duplicates: BTreeMap<Duplicate, u64>,
+    pub(crate) duplicates: BTreeMap<StatusPair, u64>,
+    pub(crate) unlisted: BTreeMap<Unlisted, u64>,
     pub(crate) repeated_hashes: u64,
     /// Repeats that reached the upstream, except for those that it denied both times.
     pub(crate) accepted_repeats: u64,
 }
 
-/// The first request's outcome, and what its duplicate has got.
+/// Why a duplicate is counted, but missing from `oncegate keys duplicates`. Statuses hold the names,
+/// so they must never change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::Display, strum::EnumString)]
+#[strum(serialize_all = "kebab-case")]
+pub(crate) enum Unlisted {
+    Refused,
+    NotSent,
+    Limit,
+    StoreHalfFull,
+    StoreSuspended,
+    StoreFailed,
+}
+
+/// The original's outcome, and what its duplicate has got.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
-pub(crate) enum Duplicate {
+pub(crate) enum StatusPair {
     #[display("{} -> {}", _0.as_str(), _1.as_str())]
     Answered(FirstOutcome, StatusCode),
     #[display("{} -> no response", _0.as_str())]
@@ -55,7 +71,7 @@ pub(crate) enum Duplicate {
     Other,
 }
 
-impl Duplicate {
+impl StatusPair {
     /// Reads the text that [`Display`](std::fmt::Display) writes.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let Some((first, second)) = text.split_once(" -> ") else {
@@ -94,9 +110,6 @@ impl ShadowStats {
         }
 
         let first = decision.first_outcome();
-        if let Some(first) = first {
-            self.count_duplicate(first, status);
-        }
 
         // Anyone can be denied twice, by inventing credentials. A denial after a success does
         // count, because enforce mode would have replayed the success.
@@ -110,17 +123,24 @@ impl ShadowStats {
         }
     }
 
-    fn count_duplicate(&mut self, first: FirstOutcome, status: Option<StatusCode>) {
-        let mut duplicate = match status {
-            Some(status) => Duplicate::Answered(first, status),
-            None => Duplicate::Unanswered(first),
+    pub(super) fn add_duplicate(&mut self, duplicate: &Duplicate, unlisted: Option<Unlisted>) {
+        self.count_pair(duplicate.original, duplicate.status);
+        if let Some(reason) = unlisted {
+            *self.unlisted.entry(reason).or_default() += 1;
+        }
+    }
+
+    fn count_pair(&mut self, original: FirstOutcome, status: Option<StatusCode>) {
+        let mut pair = match status {
+            Some(status) => StatusPair::Answered(original, status),
+            None => StatusPair::Unanswered(original),
         };
 
         let is_full = self.duplicates.len() >= MAX_STATUS_PAIRS;
-        if is_full && !self.duplicates.contains_key(&duplicate) {
-            duplicate = Duplicate::Other;
+        if is_full && !self.duplicates.contains_key(&pair) {
+            pair = StatusPair::Other;
         }
-        *self.duplicates.entry(duplicate).or_default() += 1;
+        *self.duplicates.entry(pair).or_default() += 1;
     }
 }
 
@@ -141,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn stats_count_decisions_and_duplicates() {
+    fn stats_count_decisions() {
         let mut stats = ShadowStats::default();
         stats.add(&policy(), &Execute, status(201));
         stats.add(&policy(), &replay(201), status(201));
@@ -154,17 +174,6 @@ mod tests {
             [1, 2, 1]
         );
         assert_eq!(stats.would_reject, [(ProblemType::KeyReused, 1)].into());
-
-        let pairs = stats
-            .duplicates
-            .iter()
-            .map(|(pair, count)| (pair.to_string(), *count));
-        let expected_pairs = BTreeMap::from([
-            ("201 -> 201".to_owned(), 1),
-            ("201 -> 409".to_owned(), 1),
-            ("running -> no response".to_owned(), 1),
-        ]);
-        assert_eq!(BTreeMap::from_iter(pairs), expected_pairs);
     }
 
     #[test]
@@ -175,7 +184,7 @@ mod tests {
             "unknown -> no response",
             "other",
         ] {
-            assert_eq!(Duplicate::parse(text).unwrap().to_string(), text);
+            assert_eq!(StatusPair::parse(text).unwrap().to_string(), text);
         }
     }
 
@@ -183,7 +192,7 @@ mod tests {
     fn status_pairs_are_bounded() {
         let mut stats = ShadowStats::default();
         for code in 100..900 {
-            stats.add(&policy(), &replay(201), status(code));
+            stats.count_pair(FirstOutcome::Running, status(code));
         }
 
         // The additional entry is `other`.

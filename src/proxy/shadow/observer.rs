@@ -6,30 +6,40 @@
 
 use std::{sync::Arc, time::Duration};
 
-use bytes::BytesMut;
+use bytes::Bytes;
 use oncegate_core::{
     idempotency::{
         Admission, Caller, CancelHeader, Claim, ClaimRequest, Decision, Disposition, Expect,
-        Fields, Fingerprint, IdempotencyKey, IdentifiedRequest, Record, Rejection, RequestHead,
-        StoredRecord, SwapResult,
+        Fields, Fingerprint, IdempotencyKey, IdentifiedRequest, Record, Rejection, RequestDetails,
+        RequestHead, StoredRecord, SwapResult,
         identity::caller::BodyCredentials,
         policy::MatchBudget,
         protocol::{decide, turns::Turns},
-        shadow::{self, ShadowDecision},
+        record::{details::References, reference},
+        shadow::{
+            self, FirstOutcome, ShadowDecision,
+            duplicate::{Doubts, Duplicate},
+        },
     },
     routes::Route,
 };
 use tokio::{sync::oneshot, time::Instant};
 
-use super::{Forwarded, PendingRequest, upload::ObservedBody};
+use super::{
+    Forwarded, PendingRequest,
+    duplicates::Repeat,
+    upload::{KeptBody, ObservedBody},
+};
 use crate::{
     fault::{Cause, Fault},
     proxy::{
         ConfigSnapshot, Proxy, matching,
+        observe::shadow::Unlisted,
         random::random_token,
         reply::problem::cause,
         request::{self, InboundHead},
     },
+    runtime::blocking,
     store::StoreError,
     telemetry::timestamp,
 };
@@ -46,9 +56,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 enum ClaimResult {
     /// The claim was written, so this task must store the outcome.
     Won,
-    /// The key already has a record, which leads to this prediction. The task leaves that record
+    /// The key already has this record, which leads to the prediction. The task leaves the record
     /// unchanged, even if enforcement would take it over and the prediction is `Execute`.
-    Repeated(ShadowDecision),
+    Repeated(ShadowDecision, Box<Record>),
     /// The record belongs to another operation without a key, and leads to this decision.
     OtherOperation(Decision, Box<Record>),
 }
@@ -58,6 +68,7 @@ pub(super) struct Observer {
     pub(super) route: Arc<Route>,
     pub(super) config: Arc<ConfigSnapshot>,
     pub(super) inbound: Arc<InboundHead>,
+    pub(super) request_id: Option<String>,
 }
 
 impl Observer {
@@ -99,9 +110,22 @@ impl Observer {
             }
         };
 
+        // The body leaves the memory budget before the wait for the response.
+        let repeat = match &refusal {
+            Some((prediction, first)) => {
+                Box::pin(self.repeat_of(first, prediction, &claim, key, &parsed.body)).await
+            }
+            None => None,
+        };
+        drop(parsed.body);
+
         let call = self.proxy.observations.calls.start();
         let forwarded = forwarded.await.unwrap_or(Forwarded::DROPPED);
         drop(call);
+
+        if let Some(repeat) = repeat {
+            Box::pin(self.record_repeat(repeat, &forwarded)).await;
+        }
 
         let prediction = match refusal {
             None => {
@@ -109,7 +133,7 @@ impl Observer {
                 self.store_outcome(&claim, forwarded.disposition).await;
                 ShadowDecision::Execute
             }
-            Some(prediction) => {
+            Some((prediction, _)) => {
                 if key.is_request_hash() {
                     observations.record_repeated_hash();
                 }
@@ -126,6 +150,66 @@ impl Observer {
             );
         }
         observations.record_prediction(&self.route, Some(&claim.id), &prediction, forwarded.status);
+    }
+
+    /// Returns `None` unless the request of `claim` repeats the operation of the `first` record.
+    async fn repeat_of(
+        &self,
+        first: &Record,
+        prediction: &ShadowDecision,
+        claim: &Claim,
+        key: &IdempotencyKey,
+        body: &KeptBody,
+    ) -> Option<Box<Repeat>> {
+        let original = match prediction {
+            // With `unknown = "retry"`, enforcement would not stop this repeat either.
+            ShadowDecision::Execute => FirstOutcome::Unknown,
+            ShadowDecision::Replay { .. } | ShadowDecision::Block | ShadowDecision::Reject(_) => {
+                prediction.first_outcome()?
+            }
+        };
+        let duplicate = Duplicate {
+            route: self.route.name.clone(),
+            original_at: first.started_at,
+            original,
+            at: claim.started_at,
+            status: None,
+            doubts: Doubts {
+                is_keyless: key.is_request_hash(),
+                outcome_reads_body: self.route.policy.outcome_reads_body(),
+            },
+        };
+
+        // Few requests are repeats, so only they have their references read.
+        let (route, inbound) = (Arc::clone(&self.route), Arc::clone(&self.inbound));
+        let (key, bytes) = (key.clone(), body.bytes.clone());
+        let references = blocking::run_parser(bytes.len(), move || {
+            let head = request::request_head(&inbound);
+            let fields = route.read_fields(&head, &bytes);
+            reference::collect(&route.policy.reference, &head, &fields, &key)
+        });
+
+        Some(Box::new(Repeat {
+            operation: (claim.id, first.token),
+            duplicate,
+            details: RequestDetails {
+                request_id: self.request_id.clone(),
+                references: References::Plain(references.await.unwrap_or_default().into()),
+                ..RequestDetails::default()
+            },
+        }))
+    }
+
+    async fn record_repeat(&self, mut repeat: Box<Repeat>, forwarded: &Forwarded) {
+        repeat.duplicate.status = forwarded.status;
+        let stored = if forwarded.was_sent() {
+            repeat.store(&self.proxy.store).await
+        } else {
+            Err(Unlisted::NotSent)
+        };
+
+        let observations = self.config.observations(&self.route);
+        observations.record_duplicate(&repeat.duplicate, stored.err());
     }
 
     async fn record_unclaimed(&self, cause: NoClaim, forwarded: oneshot::Receiver<Forwarded>) {
@@ -156,8 +240,11 @@ impl Observer {
 
     /// Claims the shadow record. Where enforcement would wait for another operation without a key,
     /// or replace its record, this does the same. Returns `None` if the claim is written, and
-    /// otherwise the prediction.
-    async fn claim_in_turn(&self, claim: &mut Claim) -> Result<Option<ShadowDecision>, Fault> {
+    /// otherwise the prediction and the record that leads to it.
+    async fn claim_in_turn(
+        &self,
+        claim: &mut Claim,
+    ) -> Result<Option<(ShadowDecision, Box<Record>)>, Fault> {
         let time_limit = self.config.settings.store_timeout * CLAIM_TIMEOUT_FACTOR;
         let wait_deadline = Instant::now() + self.route.policy.in_flight.wait_timeout();
 
@@ -167,7 +254,7 @@ impl Observer {
             let result = tokio::time::timeout(time_limit, self.claim_record(claim, expect)).await;
             let (decision, other) = match result.unwrap_or(Err(Fault::StoreSlow))? {
                 ClaimResult::Won => return Ok(None),
-                ClaimResult::Repeated(prediction) => return Ok(Some(prediction)),
+                ClaimResult::Repeated(prediction, first) => return Ok(Some((prediction, first))),
                 ClaimResult::OtherOperation(decision, other) => (decision, other),
             };
 
@@ -185,7 +272,9 @@ impl Observer {
                 | Decision::Replay(_)
                 | Decision::Reject(_)
                 | Decision::MarkUnknown
-                | Decision::Probe(_) => return Ok(Some(ShadowDecision::from_decision(&decision))),
+                | Decision::Probe(_) => {
+                    return Ok(Some((ShadowDecision::from_decision(&decision), other)));
+                }
             };
         }
     }
@@ -237,7 +326,10 @@ impl Observer {
         if claim.is_other_operation(&current.record) {
             ClaimResult::OtherOperation(decision, Box::new(current.record))
         } else {
-            ClaimResult::Repeated(ShadowDecision::from_decision(&decision))
+            ClaimResult::Repeated(
+                ShadowDecision::from_decision(&decision),
+                Box::new(current.record),
+            )
         }
     }
 
@@ -305,17 +397,21 @@ impl Observer {
         let policy = &self.route.policy;
 
         match body {
-            ObservedBody::Hashed(hasher) => {
+            ObservedBody::Hashed(hasher, copy) => {
                 let head = request::request_head(&self.inbound);
                 Ok(Parsed {
-                    // The bytes were not kept, so only the head can have supplied the key.
+                    // A route that has its key in the body always buffers it.
                     key: known_key.ok_or(NoClaim::NoKey)?,
                     credentials: BodyCredentials::NONE.clone(),
                     fingerprint: hasher.fingerprint(&policy.fingerprint, &head),
+                    body: copy.map_or_default(KeptBody::from),
                 })
             }
-            // The reservation keeps the bytes in the memory budget until they have been parsed.
-            ObservedBody::Buffered(bytes, _reservation) => self.parse_body(known_key, bytes).await,
+            ObservedBody::Buffered(copy) => {
+                let body = KeptBody::from(copy);
+                let parsed = self.parse_body(known_key, body.bytes.clone()).await?;
+                Ok(Parsed { body, ..parsed })
+            }
             ObservedBody::TooLarge => {
                 let limit = policy.max_request_body;
                 Err(NoClaim::Rejected(Rejection::RequestTooLarge { limit }))
@@ -331,7 +427,7 @@ impl Observer {
     async fn parse_body(
         &self,
         known_key: Option<IdempotencyKey>,
-        body: BytesMut,
+        body: Bytes,
     ) -> Result<Parsed, NoClaim> {
         let route = Arc::clone(&self.route);
         let inbound = Arc::clone(&self.inbound);
@@ -387,6 +483,7 @@ struct Parsed {
     key: IdempotencyKey,
     credentials: BodyCredentials,
     fingerprint: Fingerprint,
+    body: KeptBody,
 }
 
 impl Parsed {
@@ -402,6 +499,7 @@ impl Parsed {
             key,
             credentials: credentials.map_err(|error| NoClaim::Rejected(error.into()))?,
             fingerprint: Fingerprint::from_fields(&route.policy.fingerprint, head, body),
+            body: KeptBody::default(),
         })
     }
 }

@@ -1,5 +1,5 @@
 //! Hashes or copies a request body while it streams to the upstream, so that shadow mode can
-//! compute its fingerprint without delaying it.
+//! compute its fingerprint and read its references without delaying it.
 
 use std::{
     pin::Pin,
@@ -8,7 +8,10 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use http_body::{Frame, SizeHint};
-use oncegate_core::idempotency::shadow::{self, BodyHasher, Buffering};
+use oncegate_core::idempotency::{
+    policy::ReferenceSource,
+    shadow::{self, BodyHasher, Buffering},
+};
 use tokio::sync::oneshot;
 
 use crate::{
@@ -19,14 +22,50 @@ use crate::{
     },
 };
 
+/// Up to this length, a body is copied even if only its references need that.
+const MAX_COPY_FOR_REFERENCES: u64 = 64 << 10;
+
 pub(super) enum ObservedBody {
-    /// The hash of the body, which is all that the route needs.
-    Hashed(BodyHasher),
+    /// The hash of the body, which is all that the fingerprint needs. A short body also has a copy,
+    /// if the route's references are in it.
+    Hashed(BodyHasher, Option<BodyCopy>),
     /// A copy of the body, because the key, the caller or the fingerprint needs more than its hash.
-    /// The reservation charges the copy to shadow mode's memory budget.
-    Buffered(BytesMut, Reservation),
+    Buffered(BodyCopy),
     TooLarge,
     MemoryLimit,
+}
+
+pub(super) struct BodyCopy {
+    bytes: BytesMut,
+    /// Charges `bytes` to shadow mode's memory budget.
+    reservation: Reservation,
+}
+
+impl BodyCopy {
+    /// Returns false if the memory budget has no room for `data`.
+    fn append(&mut self, data: &[u8]) -> bool {
+        let fits = self.reservation.grow_or_shed(data.len());
+        if fits {
+            self.bytes.extend_from_slice(data);
+        }
+        fits
+    }
+}
+
+/// A whole body that parsers can share. It is empty if the body has not been copied.
+#[derive(Default)]
+pub(super) struct KeptBody {
+    pub(super) bytes: Bytes,
+    _reservation: Option<Reservation>,
+}
+
+impl From<BodyCopy> for KeptBody {
+    fn from(copy: BodyCopy) -> Self {
+        Self {
+            bytes: copy.bytes.freeze(),
+            _reservation: Some(copy.reservation),
+        }
+    }
 }
 
 pub(super) struct ObservedUpload<U> {
@@ -62,10 +101,17 @@ impl<U: Upload> ObservedUpload<U> {
         };
 
         // Nothing has arrived yet. `update` switches to hashing if the body gets too long to copy.
+        let new_copy = || BodyCopy {
+            bytes: BytesMut::new(),
+            reservation: context.proxy.shadow.memory.reserve(),
+        };
         let state = if buffering.applies_to(0) {
-            ObservedBody::Buffered(BytesMut::new(), context.proxy.shadow.memory.reserve())
+            ObservedBody::Buffered(new_copy())
         } else {
-            ObservedBody::Hashed(BodyHasher::default())
+            let has_references = policy.reference.iter().any(
+                |source| matches!(source, ReferenceSource::Field(field) if field.reads_body()),
+            );
+            ObservedBody::Hashed(BodyHasher::default(), has_references.then(new_copy))
         };
 
         let mut upload = Self {
@@ -95,17 +141,18 @@ impl<U: Upload> ObservedUpload<U> {
         }
 
         match state {
-            ObservedBody::Hashed(hasher) => hasher.update(data),
-            ObservedBody::Buffered(bytes, _) if !self.buffering.applies_to(self.length) => {
-                let mut hasher = BodyHasher::default();
-                hasher.update(bytes);
+            ObservedBody::Hashed(hasher, copy) => {
                 hasher.update(data);
-                *state = ObservedBody::Hashed(hasher);
+                copy.take_if(|copy| self.length > MAX_COPY_FOR_REFERENCES || !copy.append(data));
             }
-            ObservedBody::Buffered(bytes, reservation) => {
-                if reservation.grow_or_shed(data.len()) {
-                    bytes.extend_from_slice(data);
-                } else {
+            ObservedBody::Buffered(copy) if !self.buffering.applies_to(self.length) => {
+                let mut hasher = BodyHasher::default();
+                hasher.update(&copy.bytes);
+                hasher.update(data);
+                *state = ObservedBody::Hashed(hasher, None);
+            }
+            ObservedBody::Buffered(copy) => {
+                if !copy.append(data) {
                     *state = ObservedBody::MemoryLimit;
                 }
             }

@@ -10,6 +10,7 @@ mod cancel;
 mod client_disconnect;
 mod compression;
 mod concurrency;
+mod duplicates;
 mod encryption;
 mod first_run;
 mod formats;

@@ -32,7 +32,15 @@ pub fn expect_failure(output: &CliOutput, code: i32, part: &str) {
 }
 
 pub fn records(proxy: &Proxy, args: &[&str]) -> Vec<Value> {
-    let args = [&["list", "--format", "json"], args].concat();
+    listing(proxy, "list", args)
+}
+
+pub fn duplicates(proxy: &Proxy, args: &[&str]) -> Vec<Value> {
+    listing(proxy, "duplicates", args)
+}
+
+fn listing(proxy: &Proxy, command: &str, args: &[&str]) -> Vec<Value> {
+    let args = [&[command, "--format", "json"], args].concat();
     let json: Value = serde_json::from_str(&expect_success(keys(proxy, &args))).unwrap();
     json["records"].as_array().unwrap().clone()
 }

@@ -65,7 +65,7 @@ pub(crate) enum Fault {
     ProxyKilledAfterCommit,
 }
 
-fn planned_fault(operation: usize) -> Option<Fault> {
+pub(crate) fn planned_fault(operation: usize) -> Option<Fault> {
     match operation % 50 {
         0 => Some(Fault::ProxyKilledBeforeCommit),
         10 => Some(Fault::AppKilledBeforeCommit),

@@ -16,6 +16,7 @@ mod tools;
 
 mod bank;
 mod browser;
+mod duplicates;
 mod faults;
 mod forms;
 mod parse;

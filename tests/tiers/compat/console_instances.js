@@ -57,6 +57,34 @@ run({
     assert.deepEqual(await urgentFindings(page), []);
   },
 
+  async duplicates(browser) {
+    const admin = await openOverview(browser, 2);
+    await waitForText(admin, "oncegate keys duplicates lists them");
+    await admin.getByRole("link", { name: "Review the duplicates" }).click();
+    await waitForText(admin, "count each order in your backend before you refund it");
+
+    const page = await open(browser, { viewport: { width: 1240, height: 800 } });
+    await signIn(page, argument);
+    await page.getByRole("link", { name: "Duplicates" }).click();
+    await page.getByRole("button", { name: "Search" }).click();
+    await waitForText(page, "Rows of pay name no order");
+
+    const listed = await page.locator("#rows tr").allInnerTexts();
+    assert.equal(listed.length, 2);
+    assert.match(listed[0], /<b>A-1<\/b>\s+pay\s+Probably executed twice\s+201 → 201\s.*Original:/s);
+    assert.equal(await page.locator("#rows input").count(), 0);
+    await screenshot(page, "duplicates");
+    await expectAccessible(page);
+    await expectToFitPhone(page);
+
+    await page.locator("#search").fill("a-1");
+    await page.getByRole("button", { name: "Search" }).click();
+    await waitForText(page, "The search has finished");
+    await page.locator("#rows a").click();
+    await page.locator("#details").getByText("Original received").waitFor();
+    assert.doesNotMatch(await page.locator("#details").innerText(), /a later retry executes|Mark as/);
+  },
+
   async mixedModes(browser) {
     const page = await openOverview(browser, 2);
 

@@ -17,6 +17,7 @@ use crate::{
         proxy::{ADMIN_TOKEN, Proxy},
         redis::RedisServer,
         report,
+        shadow::{PAY, send_and_count},
         upstream::{Script, Upstream},
     },
 };
@@ -154,4 +155,24 @@ fn verdict_dialog_warns_until_the_other_instance_enforces() {
     let argument = format!("{} {}", other.address().tcp(), other.admin_address());
     browse("verdict", &own, &argument);
     assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
+fn read_token_sees_the_duplicates_of_all_instances() {
+    const READ_TOKEN: &str = "read-token-of-the-duplicates-test";
+    let (upstream, redis) = (Upstream::payments(), RedisServer::start());
+    let builder = Proxy::builder(&upstream)
+        .store(&redis.url())
+        .set("admin", &format!("read_token = '{READ_TOKEN}'"))
+        .route(&format!("{PAY}\nreference = ['json:/order']"));
+    let instances = [builder.start(), builder.start()];
+
+    for (key, body) in [("k1", r#"{"order": "<b>A-1</b>"}"#), ("k2", "{}")] {
+        for proxy in &instances {
+            send_and_count(proxy, &Req::pay(key).body(body));
+        }
+    }
+
+    browse("duplicates", &instances[1], READ_TOKEN);
+    assert_eq!(upstream.executions_total(), 4);
 }

@@ -5,6 +5,7 @@ mod causes;
 mod chunked_reads;
 mod config_check;
 mod disk_faults;
+mod duplicates;
 mod index;
 mod postgres;
 mod redis;

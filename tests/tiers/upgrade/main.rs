@@ -18,9 +18,9 @@ use crate::{
         backend::Backend,
         client::Req,
         instances::{entry_for, wait_for_each_other},
-        keys::expect_success,
+        keys::{duplicates, expect_success},
         proxy::{Proxy, binary, run_command, stop, without_settings},
-        shadow::admin_json,
+        shadow::{admin_json, send_and_count},
         sync::Latch,
     },
 };
@@ -58,6 +58,10 @@ mod old_instance_ignores_statuses {
 
 mod rolling_upgrade_raises_no_finding {
     on_each_store!(rolled_out: postgres, redis);
+}
+
+mod old_build_ignores_duplicates {
+    on_each_store!(duplicates_ignored: embedded, postgres, redis);
 }
 
 /// Lets the upstream execute each request, and lose its response.
@@ -267,6 +271,38 @@ fn rolled_out(new_backend: fn() -> Backend) {
             }
         }
         assert_eq!(deployment.upstream.executions_total(), requests().len());
+    });
+}
+
+/// A rollback finds duplicates in the store, and the next upgrade still lists them.
+fn duplicates_ignored(new_backend: fn() -> Backend) {
+    each_deployment(new_backend, "hold", |deployment| {
+        let shadow = "name = 'pay'\npath = '/shadow'\nmode = 'shadow'";
+        let mut configs =
+            [&deployment.first, &deployment.second].map(|one| one.clone().route(shadow));
+        configs.sort_by_key(|config| config.binary == binary());
+        let [old, new] = configs;
+
+        let proxy = new.start();
+        let request = Req::post("/shadow")
+            .auth("a")
+            .key("k")
+            .body(r#"{"amount": 7}"#);
+        for _ in 0..3 {
+            send_and_count(&proxy, &request);
+        }
+        stop(proxy);
+
+        let proxy = old.start();
+        for query in ["", "state=unknown", "state=unreadable"] {
+            assert_eq!(list_all(&proxy, query).len(), 0, "{query}");
+        }
+        expect_responses(&proxy, "executed", 1);
+        stop(proxy);
+
+        let proxy = new.start();
+        assert_eq!(duplicates(&proxy, &["--search", "7"]).len(), 2);
+        expect_responses(&proxy, "replayed", 1);
     });
 }
 

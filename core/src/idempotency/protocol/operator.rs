@@ -16,6 +16,7 @@ use crate::idempotency::{
         ClaimToken, Record, Resolver, State, StoredRecord,
         response::{NotStored, StoredBody, StoredResponse},
     },
+    shadow::duplicate::Duplicate,
 };
 
 /// What is stored if an operator supplies no response. It has no status, so it is never replayed.
@@ -145,6 +146,8 @@ pub enum ActionError {
     AlreadyCompleted,
     /// The record has an operator's verdict, which only a response for [`Seen::Verdict`] replaces.
     AlreadyResolved,
+    /// The record is a [`Duplicate`], which no retry ever finds.
+    Duplicate,
     /// The verdict is to replace an operator's, but the record has none.
     NoVerdict,
     /// The verdict is to replace an operator's, but not the one that the record has now.
@@ -190,6 +193,10 @@ pub fn decide(
     // Each precondition matches the state that was read, so a response stored in the meantime is
     // never overwritten. A new attempt has another token, which fails the precondition too.
     let record = &current.record;
+    if matches!(action, OperatorAction::Resolve(..)) && Duplicate::in_record(record).is_some() {
+        return Err(ActionError::Duplicate);
+    }
+
     match record.state {
         State::Completed(_) => on_completed(action, record, token),
         State::Claimed if !current.is_outcome_unknown() => on_live_claim(action, record),

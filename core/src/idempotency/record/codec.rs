@@ -372,7 +372,7 @@ fn put_length(out: &mut Vec<u8>, mut length: usize) {
 /// references (length, bytes)
 /// other headers, if any (type, length, claim token, four hashes, filter, predecessors)
 /// sender hash, if any (type, length, claim token, hash)
-/// fields of later releases, up to the end
+/// the field of a duplicate, and fields of later releases, up to the end
 /// ```
 fn encode_details(details: &RequestDetails) -> Vec<u8> {
     const USUAL_LEN: usize = 256;

@@ -48,8 +48,9 @@ pub struct RequestDetails {
     pub other_headers: Option<AttemptHeaders>,
     /// Read this with [`Record::sender`](super::Record::sender).
     pub sender: Option<AttemptSender>,
-    /// Fields that a newer release of oncegate has written, and that this one cannot interpret.
-    /// They are copied unchanged to every record that replaces this one.
+    /// Fields that the codec does not interpret: that of a
+    /// [duplicate](crate::idempotency::shadow::duplicate), and those of newer releases. They are
+    /// copied unchanged to every record that replaces this one.
     pub later_fields: Vec<u8>,
 }
 

@@ -1,4 +1,4 @@
-//! `oncegate keys list --format csv`.
+//! Prints a listing as CSV.
 //!
 //! The header depends on every record, so a long listing is read twice: for its columns, and then
 //! for its rows. A temporary file is no alternative, because a container's root is read-only.
@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use serde_json::json;
 
-use super::{CliError, Interruption, Listing, Printer, RecordInfo, Totals};
+use super::{CliError, Interruption, Layout, Listing, Printer, RecordInfo, Totals};
 
 /// A listing of up to this many records is kept in memory, and read only once.
 const MAX_KEPT_RECORDS: usize = 1000;
@@ -16,39 +16,10 @@ const MAX_KEPT_RECORDS: usize = 1000;
 /// parser rejects the file.
 pub(super) const INCOMPLETE: &str = ",\"error: the listing is incomplete\n";
 
-/// The columns before the references, which are all that `keys resolve --from` reads. Each is a
-/// member of [`RecordInfo`], or is left empty for the operator.
-///
-/// They precede every cell that a client chooses. A spreadsheet drops the quotes of such a cell
-/// when it saves, and may split the cell when it opens the file again. The parts then move only
-/// into the columns to its right.
-const FIRST_COLUMNS: [&str; 8] = [
-    "id",
-    "attempt",
-    "state",
-    "status",
-    "body",
-    "content_type",
-    "reason",
-    "verdict",
-];
-
-const LAST_COLUMNS: [&str; 9] = [
-    "route",
-    "method",
-    "path",
-    "since",
-    "expires_at",
-    "unknown_reason",
-    "upstream_status",
-    "request_id",
-    "trace_id",
-];
-
 impl Listing<'_> {
     /// Prints a header and one row per record.
     pub(super) fn print_csv(&self, printer: &mut Printer) -> Result<Totals, Interruption> {
-        let mut columns = Columns::default();
+        let mut columns = Columns::new(self.layout);
         let mut kept = Vec::new();
         let mut totals = self.read(printer, |_, records| {
             for record in records {
@@ -73,14 +44,22 @@ impl Listing<'_> {
     }
 }
 
-/// The columns that a file has only if a record needs them.
-#[derive(Default)]
+/// The columns of `layout`, and those that a file has only if a record needs them.
 struct Columns {
+    layout: &'static Layout,
     reference_sources: BTreeSet<String>,
     has_stamp: bool,
 }
 
 impl Columns {
+    fn new(layout: &'static Layout) -> Self {
+        Self {
+            layout,
+            reference_sources: BTreeSet::new(),
+            has_stamp: false,
+        }
+    }
+
     fn add(&mut self, record: &RecordInfo) {
         self.reference_sources
             .extend(record.references.keys().cloned());
@@ -95,11 +74,13 @@ impl Columns {
 
     fn after_references(&self) -> impl Iterator<Item = &'static str> + use<> {
         let stamp = self.has_stamp.then_some("stamp");
-        stamp.into_iter().chain(LAST_COLUMNS)
+        stamp
+            .into_iter()
+            .chain(self.layout.last_columns.iter().copied())
     }
 
     fn header(&self) -> Vec<&str> {
-        let mut cells = FIRST_COLUMNS.to_vec();
+        let mut cells = self.layout.first_columns.to_vec();
         cells.extend(self.reference_sources.iter().map(String::as_str));
         for name in self.after_references() {
             cells.push(name);
@@ -151,7 +132,8 @@ impl Table {
         object["upstream_status"] = json!(record.upstream_status.map(|status| status.to_string()));
         let member = |name: &str| object[name].as_str().unwrap_or_default();
 
-        let mut cells = FIRST_COLUMNS.map(member).to_vec();
+        let first_columns = self.columns.layout.first_columns.iter();
+        let mut cells = Vec::from_iter(first_columns.copied().map(member));
         for source in &self.columns.reference_sources {
             cells.push(object["references"][source].as_str().unwrap_or_default());
         }
