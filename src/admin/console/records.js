@@ -267,7 +267,7 @@ function unnamedWarning(records) {
 
   const routes = [...new Set(unnamed.map((record) => routeLabel(record.route)))].join(", ");
   return (
-    `Rows of ${routes} name no order, because the route had no “reference”, or the requests lacked that field. ` +
+    `Some rows of ${routes} name no order, because the route had no “reference”, or the requests lacked that field. ` +
     "Look for them by time or request ID, and set “reference” for later duplicates."
   );
 }

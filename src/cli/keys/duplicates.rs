@@ -89,9 +89,9 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
         }
         for route in &totals.routes_without_reference {
             output::print_stderr(&format!(
-                "warning: rows of the route `{route}` name no order, because it had no `reference`, \
-                 or the requests lacked that field\n  look for them by time or request ID, and set \
-                 `reference` for later duplicates\n"
+                "warning: some rows of the route `{route}` name no order, because it had no \
+                 `reference`, or the requests lacked that field\n  look for them by time or \
+                 request ID, and set `reference` for later duplicates\n"
             ));
         }
     })

@@ -67,7 +67,7 @@ run({
     await signIn(page, argument);
     await page.getByRole("link", { name: "Duplicates" }).click();
     await page.getByRole("button", { name: "Search" }).click();
-    await waitForText(page, "Rows of pay name no order");
+    await waitForText(page, "Some rows of pay name no order");
 
     const listed = await page.locator("#rows tr").allInnerTexts();
     assert.equal(listed.length, 2);
