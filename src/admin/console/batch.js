@@ -37,7 +37,7 @@ const RECORD_CHANGED =
   "A response may have arrived, or another operator may have resolved it; see the audit log.";
 
 const REPLACE =
-  "An operator has resolved it. To give that verdict another response, use `oncegate keys resolve --replace`.";
+  "An operator has resolved it. To give that verdict another response, use “oncegate keys resolve --replace”.";
 
 const OPEN_RECORD = "Open the record to see whether it still needs a verdict.";
 

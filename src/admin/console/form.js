@@ -18,7 +18,7 @@ export const OTHER_BODY = "For a body that is not JSON, use `oncegate keys resol
 
 const WEBHOOK_RESPONSE =
   "For a webhook, give the status 200, with the body if the sender expects one. " +
-  "The verdict is final, and only `oncegate keys resolve --replace` can correct its response.";
+  "The verdict is final, and only “oncegate keys resolve --replace” can correct its response.";
 
 const KEYLESS_EXECUTED =
   "On a route without keys, an identical request may be a new order, so the verdict takes no response.";

@@ -1459,6 +1459,7 @@ const scenarios = {
     await second.setViewportSize({ width: 320, height: 256 });
     await press(second, "Enter");
     await waitForText(second, "order-1: Your verdict was not applied");
+    await waitForText(second, "oncegate keys resolve --replace");
     await waitForText(second, "There are no unknown outcomes.");
     await expectInView(second.locator("#failures"));
     await screenshot(second, "conflict");

@@ -92,7 +92,10 @@ fn changes_of_routes_are_at_most_a_warning() {
     });
 }
 
-fn after_a_minute(store: &SharedStore, procedure: fn(&[Proxy], &dyn Fn(&str) -> ProxyBuilder)) {
+/// Gets the running instances, and a function that configures one from its `pay` route.
+type Procedure = fn(&[Proxy], &dyn Fn(&str) -> ProxyBuilder);
+
+fn after_a_minute(store: &SharedStore, procedure: Procedure) {
     let upstream = Upstream::payments();
     let config = |pay: &str| like_starter(store.proxy(&upstream), "enforce", pay);
     let instances = start_all([config(PAY), config(PAY)]);
