@@ -100,6 +100,12 @@ fn check_room(store: &Store) -> Result<(), Unlisted> {
 impl From<StoreError> for Unlisted {
     fn from(error: StoreError) -> Self {
         tracing::debug!(%error, "failed to store a duplicate");
-        Self::StoreFailed
+
+        // Redis and PostgreSQL refuse a claim for suspensions that `Store::usage` does not show.
+        if matches!(error, StoreError::Suspended(_)) {
+            Self::StoreSuspended
+        } else {
+            Self::StoreFailed
+        }
     }
 }
