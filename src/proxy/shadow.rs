@@ -121,6 +121,7 @@ impl Forwarded {
         effect: Effect::Unknown,
     };
 
+    /// Without a response, only a request that was never sent releases its key.
     fn was_sent(&self) -> bool {
         self.status.is_some() || self.disposition != Disposition::Release
     }

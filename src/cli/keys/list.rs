@@ -251,10 +251,12 @@ impl Listing<'_> {
             records.truncate(room);
             totals.records += records.len();
 
-            let unnamed = records.iter();
-            let unnamed = unnamed.filter(|one| one.references.is_empty() && one.problem.is_none());
-            let routes = unnamed.filter_map(|record| record.route.clone());
-            totals.routes_without_reference.extend(routes);
+            for record in &records {
+                // A record with a problem may have references that cannot be read.
+                if record.references.is_empty() && record.problem.is_none() {
+                    totals.routes_without_reference.extend(record.route.clone());
+                }
+            }
 
             if !records.is_empty() {
                 visit(printer, records)?;

@@ -109,10 +109,9 @@ impl ShadowStats {
             }
         }
 
-        let first = decision.first_outcome();
-
         // Anyone can be denied twice, by inventing credentials. A denial after a success does
         // count, because enforce mode would have replayed the success.
+        let first = decision.first_outcome();
         let is_repeat =
             first.is_some() || *decision == ShadowDecision::Reject(Rejection::CallerChanged);
         let has_first_succeeded =
@@ -174,6 +173,26 @@ mod tests {
             [1, 2, 1]
         );
         assert_eq!(stats.would_reject, [(ProblemType::KeyReused, 1)].into());
+    }
+
+    #[test]
+    fn stats_count_duplicates_by_their_statuses() {
+        let completed = FirstOutcome::Completed(StatusCode::CREATED);
+        let mut stats = ShadowStats::default();
+        stats.count_pair(completed, status(201));
+        stats.count_pair(completed, status(409));
+        stats.count_pair(FirstOutcome::Running, None);
+
+        let pairs = stats
+            .duplicates
+            .iter()
+            .map(|(pair, count)| (pair.to_string(), *count));
+        let expected_pairs = BTreeMap::from([
+            ("201 -> 201".to_owned(), 1),
+            ("201 -> 409".to_owned(), 1),
+            ("running -> no response".to_owned(), 1),
+        ]);
+        assert_eq!(BTreeMap::from_iter(pairs), expected_pairs);
     }
 
     #[test]

@@ -110,13 +110,14 @@ impl Observer {
             }
         };
 
-        // The body leaves the memory budget before the wait for the response.
         let repeat = match &refusal {
             Some((prediction, first)) => {
                 Box::pin(self.repeat_of(first, prediction, &claim, key, &parsed.body)).await
             }
             None => None,
         };
+
+        // The response can take long, and the body would use the memory budget until then.
         drop(parsed.body);
 
         let call = self.proxy.observations.calls.start();

@@ -100,18 +100,21 @@ impl<U: Upload> ObservedUpload<U> {
             shadow::buffering_for_fingerprint(&policy.fingerprint, &context.inbound.parts.headers)
         };
 
-        // Nothing has arrived yet. `update` switches to hashing if the body gets too long to copy.
         let new_copy = || BodyCopy {
             bytes: BytesMut::new(),
             reservation: context.proxy.shadow.memory.reserve(),
         };
+        let is_in_body = |source: &ReferenceSource| match source {
+            ReferenceSource::Field(field) => field.reads_body(),
+            ReferenceSource::Path | ReferenceSource::Key => false,
+        };
+
+        // Nothing has arrived yet. `update` switches to hashing if the body gets too long to copy.
         let state = if buffering.applies_to(0) {
             ObservedBody::Buffered(new_copy())
         } else {
-            let has_references = policy.reference.iter().any(
-                |source| matches!(source, ReferenceSource::Field(field) if field.reads_body()),
-            );
-            ObservedBody::Hashed(BodyHasher::default(), has_references.then(new_copy))
+            let references_need_body = policy.reference.iter().any(is_in_body);
+            ObservedBody::Hashed(BodyHasher::default(), references_need_body.then(new_copy))
         };
 
         let mut upload = Self {
@@ -143,7 +146,13 @@ impl<U: Upload> ObservedUpload<U> {
         match state {
             ObservedBody::Hashed(hasher, copy) => {
                 hasher.update(data);
-                copy.take_if(|copy| self.length > MAX_COPY_FOR_REFERENCES || !copy.append(data));
+
+                // A part of the body could give a truncated reference, so the copy is all or nothing.
+                let is_short = self.length <= MAX_COPY_FOR_REFERENCES;
+                let is_copied = is_short && copy.as_mut().is_some_and(|copy| copy.append(data));
+                if !is_copied {
+                    *copy = None;
+                }
             }
             ObservedBody::Buffered(copy) if !self.buffering.applies_to(self.length) => {
                 let mut hasher = BodyHasher::default();
