@@ -61,6 +61,15 @@ impl Fault {
         }
     }
 
+    /// Like [`Self::of_lookup`], for a response that matches the route's conditions for errors.
+    pub(crate) fn of_reported_error(status: StatusCode) -> Self {
+        if status.is_success() {
+            Self::LookupFailed(status)
+        } else {
+            Self::of_lookup(status)
+        }
+    }
+
     pub(crate) const fn because(self, phrase: &'static str) -> Cause {
         Cause {
             fault: Some(self),
@@ -106,6 +115,16 @@ impl Cause {
     pub(crate) const fn about(mut self, lookup: LookupKind) -> Self {
         self.lookup = Some(lookup);
         self
+    }
+
+    /// Returns whether a `forward-auth` lookup got a response that neither identifies nor refuses
+    /// the caller.
+    pub(crate) fn is_failed_lookup(self) -> bool {
+        self.lookup == Some(LookupKind::ForwardAuth)
+            && matches!(
+                self.fault,
+                Some(Fault::LookupFailed(_) | Fault::LookupMisconfigured(_))
+            )
     }
 
     /// Returns the `cause` field of the access log.

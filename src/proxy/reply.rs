@@ -176,6 +176,12 @@ pub(crate) fn wants_trailers(headers: &HeaderMap) -> bool {
         .any(|member| without_parameters(member).eq_ignore_ascii_case(b"trailers"))
 }
 
+/// Returns whether `Accept` lists `media_type` itself, with a weight above 0.
+pub(crate) fn names_media_type(request: &HeaderMap, media_type: &str) -> bool {
+    weighted_members(request, header::ACCEPT)
+        .any(|member| member.is_accepted && member.name.eq_ignore_ascii_case(media_type.as_bytes()))
+}
+
 /// A member of `Accept` or `Accept-Encoding`.
 struct WeightedMember<'a> {
     name: &'a [u8],

@@ -349,9 +349,12 @@ impl PendingCaller {
         let lookup = with_forward_auth(&context, body, &Destination::Any, credentials);
         match Box::pin(lookup).await? {
             Identified::Caller(caller) => Ok(caller),
-            // A rate limit says nothing about the request's credentials.
-            Identified::Denied(response, _) if response.is_rate_limited() => {
-                let failure = IdentityFailure::NoId(StatusCode::TOO_MANY_REQUESTS);
+            // A rate limit or a failure says nothing about the request's credentials.
+            Identified::Denied(response, cause)
+                if response.status() == StatusCode::TOO_MANY_REQUESTS
+                    || cause.is_failed_lookup() =>
+            {
+                let failure = IdentityFailure::NoId(response.status());
                 Err(Rejection::IdentityUnavailable(failure))
             }
             // Like a missing JWT, this is refused even if the key is a `request-hash`.

@@ -203,13 +203,14 @@ impl Answer {
     }
 
     /// Returns whether this counts towards [`Traffic::is_failing`]. The API's own 5xx does so only
-    /// if it uses up the key, because a retry can still succeed otherwise.
+    /// if it uses up the key, because a retry can still succeed otherwise. A failed lookup does so
+    /// with any status, because the client may get the API's own error.
     pub(super) fn is_failure(&self) -> bool {
         let keeps_key = self.is(Executed) || self.is(Unknown) || self.is(Unrecorded);
+        let is_counted_5xx = self.is_server_error() && (self.problem.is_some() || keeps_key);
         let party = self.fault().map(Fault::party);
 
-        self.is_server_error()
-            && (self.problem.is_some() || keeps_key)
+        (is_counted_5xx || self.cause.is_some_and(Cause::is_failed_lookup))
             && !self.repeat
             && !self.has_no_caller
             && party.is_some_and(|party| party != Party::Clients)

@@ -357,6 +357,12 @@ fn fault_title(fault: Fault, evidence: &Evidence<'_>) -> String {
             format!("{answers} {}, and these are stored", status.as_str())
         }
         Fault::ServerError(status) => format!("{answers} {}", status.as_str()),
+        Fault::LookupFailed(status) if status.is_success() => {
+            format!(
+                "{answers} {lookup} with an error inside a {}",
+                status.as_str()
+            )
+        }
         Fault::LookupFailed(status) => format!("{answers} {} to {lookup}", status.as_str()),
         Fault::LookupUnanswered => format!("{fails} to answer {lookup}"),
         Fault::NoSigningKeys => format!("its JWT keys {are} unavailable"),

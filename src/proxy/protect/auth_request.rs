@@ -82,8 +82,8 @@ pub(crate) struct AuthResponse {
 }
 
 impl AuthResponse {
-    pub(crate) fn is_rate_limited(&self) -> bool {
-        self.head.status == StatusCode::TOO_MANY_REQUESTS
+    pub(crate) fn status(&self) -> StatusCode {
+        self.head.status
     }
 
     /// Takes this response of `endpoint` to mean that the user is logged out. That may be wrong, as

@@ -13,16 +13,24 @@ use oncegate_core::{
             caller::{self, UpstreamIdentity},
             digest::Digest,
         },
-        policy::{ForwardAuth, Policy, condition::Condition, response_conditions::ResponseFields},
+        policy::{
+            ForwardAuth, Policy,
+            response_conditions::{LookupError, ResponseFields},
+        },
     },
-    routes::{Route, canonical},
+    routes::canonical,
 };
 use parking_lot::Mutex;
 
 use super::auth_request::{self, AuthError, AuthResponse};
 use crate::{
     fault::{Cause, Fault, LookupKind},
-    proxy::{error::LoggedOut, matching, reply::content_coding, request::RequestContext},
+    proxy::{
+        error::LoggedOut,
+        matching,
+        reply::{self, content_coding},
+        request::RequestContext,
+    },
     runtime::boot_time::BootTime,
     telemetry::{LogLimiter, timestamp},
     upstream::{CheckAnswer, Destination},
@@ -33,12 +41,16 @@ const MAX_BODY_BYTES: u64 = 1024 * 1024;
 
 const MAX_ENTRIES: usize = 10_000;
 
+/// The media type with which GraphQL over HTTP marks a 4xx or 5xx as a GraphQL response. Apollo
+/// Client reads the errors of such a status only if they have this type.
+const GRAPHQL_RESPONSE: &str = "application/graphql-response+json";
+
 #[must_use]
 pub(super) enum Lookup {
     /// A hash of the caller's ID, or `None` for a request without credentials.
     Accepted(Option<UpstreamIdentity>),
     /// A response that the client gets, with the cause for the log. See [`is_denial`] and
-    /// [`refusal_in_body`].
+    /// [`shares_errors`].
     Denied(Box<AuthResponse>, Cause),
     LoggedOut(LoggedOut),
 }
@@ -72,7 +84,9 @@ pub(super) async fn look_up(
     };
 
     let mut head = auth_request::build(context, headers, &settings.request).map_err(no_response)?;
-    negotiate_body(&mut head, settings).map_err(no_response)?;
+    let shares_errors = shares_errors(context, settings);
+    let prefers_graphql = shares_errors && reply::names_media_type(headers, GRAPHQL_RESPONSE);
+    negotiate_body(&mut head, settings, prefers_graphql).map_err(no_response)?;
 
     // An ID that was obtained without credentials, such as "guest", does not distinguish callers.
     // It is therefore neither used nor cached.
@@ -98,8 +112,11 @@ pub(super) async fn look_up(
     }
     let _permit = context.route_permit().map_err(Rejection::Overloaded)?;
 
-    let needs_body =
-        |status: StatusCode| is_denial(status) || (status.is_success() && reads_body(settings));
+    let needs_body = |status: StatusCode| {
+        is_denial(status)
+            || (status.is_success() && reads_body(settings))
+            || (shares_errors && !status.is_redirection())
+    };
     let sent_at = BootTime::now();
     let result = auth_request::send(
         context,
@@ -141,7 +158,7 @@ pub(super) async fn look_up(
         Ok(identity) => identity,
         Err(error) => {
             let status = response.head.status;
-            let lookup = Box::pin(without_identity(context, route, settings, response)).await;
+            let lookup = Box::pin(without_identity(context, settings, response)).await;
             return lookup.ok_or_else(|| unavailable(IdentityFailure::NoId(status), error));
         }
     };
@@ -158,72 +175,77 @@ pub(super) async fn look_up(
     Ok(Lookup::Accepted(Some(identity)))
 }
 
-/// Interprets a `response` that has no ID. Returns `None` if it does not refuse the caller either.
+/// Returns whether the client understands the lookup's errors. A lookup by POST to the operation's
+/// own URL reports them as the operation would.
+///
+/// A client of another URL could take an error inside a 200 for a success, and a client that cancels
+/// for the result of an execution.
+fn shares_errors(context: &RequestContext, settings: &ForwardAuth) -> bool {
+    settings.body.is_some()
+        && context.cancel == CancelHeader::Absent
+        && canonical(context.inbound.parts.uri.path()) == canonical(settings.request.target.path())
+}
+
+/// Interprets a `response` that has no ID. Returns `None` if it does not refuse the caller, and has
+/// no error that the client can get.
 async fn without_identity(
     context: &RequestContext,
-    route: &Arc<Route>,
     settings: &ForwardAuth,
     response: AuthResponse,
 ) -> Option<Lookup> {
     static WARNINGS: LogLimiter<60> = LogLimiter::new();
-    let cause_for = |phrase| {
-        Fault::CallerUnknown
-            .because(phrase)
-            .about(LookupKind::ForwardAuth)
-    };
+    let (route, status) = (context.route(), response.head.status);
 
-    if let Some(phrase) = logged_out_cause(&response.head, &response.body, settings) {
-        let logged_out =
-            response.into_logged_out(&route.name, &settings.request, cause_for(phrase));
-        return Some(Lookup::LoggedOut(logged_out));
+    let find_error = {
+        let route = Arc::clone(route);
+        let (head, body) = (response.head.clone(), response.body.clone());
+        move || reported_error(&route.policy, &head, &body)
+    };
+    let error = matching::run_matcher(find_error).await.ok()?;
+
+    // GraphQL sets a field to `null` whether its resolver has refused the caller or failed, so a
+    // named failure overrides the signs of a logout.
+    let logout = logged_out_cause(&response.head, &response.body, settings);
+    let refusal = match error {
+        Some(LookupError::Failure) => None,
+        Some(LookupError::Refusal) if status.is_success() => {
+            logout.or(Some("matched outcome.release_if"))
+        }
+        Some(LookupError::Refusal | LookupError::Unspecified) | None => logout,
+    };
+    let cause = match refusal {
+        Some(phrase) => Fault::CallerUnknown.because(phrase),
+        None => Fault::of_reported_error(status).because("reported an error"),
+    };
+    let cause = cause.about(LookupKind::ForwardAuth);
+
+    if error.is_none() || !shares_errors(context, settings) {
+        let logged_out = || response.into_logged_out(&route.name, &settings.request, cause);
+        return refusal.is_some().then(logged_out).map(Lookup::LoggedOut);
     }
-
-    let find_refusal = {
-        let (route, head, body) = (
-            Arc::clone(route),
-            response.head.clone(),
-            response.body.clone(),
-        );
-        move || refusal_in_body(&route.policy, &head, &body).cloned()
-    };
 
     // A mistake in the template may get the same error as an expired session.
-    let condition = matching::run_matcher(find_refusal).await.ok()??;
-    let cause = cause_for("matched outcome.release_if");
-
-    // Only a client of the lookup's own URL expects an error inside a 200. Any other would take it
-    // for a success, and a client that cancels for the result of an execution.
-    let has_same_path =
-        canonical(context.inbound.parts.uri.path()) == canonical(settings.request.target.path());
-    if !has_same_path || context.cancel != CancelHeader::Absent {
-        let logged_out = response.into_logged_out(&route.name, &settings.request, cause);
-        return Some(Lookup::LoggedOut(logged_out));
-    }
-
     if WARNINGS.allow() {
         tracing::warn!(
-            route = %route.name, endpoint = %settings.request, %condition,
-            "a lookup refused the caller; if users who are logged in get its error, check \
-             forward_auth.body (logged once per minute)"
+            route = %route.name, endpoint = %settings.request, status = status.as_u16(),
+            cause = &*cause.text(),
+            "passing on a lookup's error; if users who are logged in get it, see the API's log, \
+             and check forward_auth.body (logged once per minute)"
         );
     }
     Some(Lookup::Denied(Box::new(response), cause))
 }
 
-/// Returns the condition in `outcome.release_if` that the 2xx of a lookup by POST matches. Such a
-/// lookup usually shares its URL with the operation, and so reports errors in the same way.
-fn refusal_in_body<'p>(
-    policy: &'p Policy,
-    head: &response::Parts,
-    body: &Bytes,
-) -> Option<&'p Condition> {
+/// Applies the route's conditions to the response to a lookup by POST. A redirect reports no error,
+/// because it must never be passed on.
+fn reported_error(policy: &Policy, head: &response::Parts, body: &Bytes) -> Option<LookupError> {
     let is_post = policy.scope.forward_auth.as_ref()?.body.is_some();
-    if !is_post || !head.status.is_success() {
+    if !is_post || head.status.is_redirection() {
         return None;
     }
 
     let content = content_coding::decode_small(&head.headers, body);
-    policy.refusal_of_lookup(ResponseFields {
+    policy.error_of_lookup(ResponseFields {
         headers: &head.headers,
         content: content.as_deref(),
     })
@@ -255,8 +277,13 @@ fn confirms_outage(
 }
 
 /// Labels the body of a POST. If the response's body is read, asks for an uncompressed one in the
-/// format that `forward_auth.identity` reads.
-fn negotiate_body(head: &mut Parts, settings: &ForwardAuth) -> Result<(), AuthError> {
+/// format that `forward_auth.identity` reads, and first for [`GRAPHQL_RESPONSE`] if the client
+/// `prefers_graphql`.
+fn negotiate_body(
+    head: &mut Parts,
+    settings: &ForwardAuth,
+    prefers_graphql: bool,
+) -> Result<(), AuthError> {
     if settings.body.is_some() {
         auth_request::label_as_json(head).map_err(AuthError::failed)?;
     }
@@ -267,6 +294,8 @@ fn negotiate_body(head: &mut Parts, settings: &ForwardAuth) -> Result<(), AuthEr
     // Rails takes a list with `*/*` for a browser's, and answers with HTML or a redirect.
     let accept = if let FieldSource::Xml(_) = settings.identity {
         "application/xml, text/xml, application/*;q=0.1"
+    } else if prefers_graphql {
+        "application/graphql-response+json, application/json;q=0.9, application/*;q=0.1"
     } else {
         "application/json, application/*;q=0.1"
     };

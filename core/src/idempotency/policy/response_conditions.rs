@@ -264,6 +264,17 @@ pub enum ReleaseCause {
     Condition(Condition),
 }
 
+/// What the conditions say about an error in the response to a lookup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LookupError {
+    /// A condition with a value in `unknown_if` holds, such as one for an internal error.
+    Failure,
+    /// A condition in `release_if` holds, such as one for an expired session.
+    Refusal,
+    /// Only a bare field in `unknown_if` holds, so the error can be either.
+    Unspecified,
+}
+
 /// Why a response may report a failure. The messages never quote it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PossibleFailure {
@@ -346,11 +357,20 @@ impl Policy {
         }
     }
 
-    /// Returns the condition in `release_if` with which the response to a lookup refuses the caller.
-    /// A negated one names no error, and would hold for any response but an event's acknowledgement.
-    pub fn refusal_of_lookup(&self, response: ResponseFields<'_>) -> Option<&Condition> {
-        let mut conditions = self.release_if.iter();
-        conditions.find(|one| !one.is_negated() && response.test(one) == Truth::True)
+    /// Returns the error that the response to a lookup reports. The conditions have the same
+    /// precedence as for an operation. A negated one names no error, and would hold for any response
+    /// but an event's acknowledgement.
+    pub fn error_of_lookup(&self, response: ResponseFields<'_>) -> Option<LookupError> {
+        let holds = |one: &&Condition| !one.is_negated() && response.test(one) == Truth::True;
+        let unknown = Vec::from_iter(self.unknown_if.iter().filter(holds));
+
+        if unknown.iter().any(|one| one.test != Test::Present) {
+            Some(LookupError::Failure)
+        } else if self.release_if.iter().any(|one| holds(&one)) {
+            Some(LookupError::Refusal)
+        } else {
+            (!unknown.is_empty()).then_some(LookupError::Unspecified)
+        }
     }
 
     /// Fails unless every condition in `unknown_if` and `release_if` is false.
@@ -544,6 +564,23 @@ mod tests {
         ] {
             let class = policy(&[release_if], &unknown_if).class_by_conditions(response(content));
             assert_eq!(class, expected, "{release_if} and {content:?}");
+        }
+    }
+
+    #[test]
+    fn named_failure_of_a_lookup_takes_precedence_over_a_refusal() {
+        use LookupError::{Failure, Refusal, Unspecified};
+
+        let policy = policy(&["json:/a=1", "body!=ok"], &["json:/a", "json:/b=1"]);
+        for (content, expected) in [
+            (Some(r#"{"a": 1, "b": 1}"#), Some(Failure)),
+            (Some(r#"{"a": 1}"#), Some(Refusal)),
+            (Some(r#"{"a": 2}"#), Some(Unspecified)),
+            (Some("{}"), None),
+            (None, None),
+        ] {
+            let error = policy.error_of_lookup(response(content));
+            assert_eq!(error, expected, "{content:?}");
         }
     }
 

@@ -5,12 +5,12 @@ use http::{HeaderMap, HeaderName, Request, StatusCode, header, response};
 use http_body_util::{BodyExt, Limited};
 use oncegate_core::idempotency::{
     FieldSource, PeerKind, ReceivedRequest,
-    policy::{ForwardAuth, Policy, probe_plan::Placeholder},
+    policy::{ForwardAuth, Policy, probe_plan::Placeholder, response_conditions::LookupError},
 };
 use tokio::time::timeout;
 
 use super::{
-    MAX_BODY_BYTES, logged_out_cause, negotiate_body, read_identity, reads_body, refusal_in_body,
+    MAX_BODY_BYTES, logged_out_cause, negotiate_body, read_identity, reads_body, reported_error,
 };
 use crate::{
     BoxError,
@@ -65,7 +65,7 @@ pub(crate) async fn look_up_stranger(
         for name in &settings.headers {
             head.headers.try_insert(name, token.parse()?)?;
         }
-        negotiate_body(&mut head, settings)?;
+        negotiate_body(&mut head, settings, false)?;
     }
     for &name in more_headers {
         head.headers.try_insert(name, token.parse()?)?;
@@ -106,6 +106,8 @@ pub(crate) async fn look_up_stranger(
             Bytes::new()
         };
 
+        let matches_release_if =
+            |policy: &&Policy| reported_error(policy, &head, &body) == Some(LookupError::Refusal);
         let is_refusal = match head.status.as_u16() {
             401 | 422 => true,
             // Rails refuses an unknown `Host` with such a page, as Django does with 400.
@@ -114,12 +116,7 @@ pub(crate) async fn look_up_stranger(
             // Any path may get an empty page, or a redirect that corrects its host or its slash.
             200..=299 if body.is_empty() && is_html(&head) => false,
             300..=399 if !auth_request::leads_to_another_path(&head, endpoint) => false,
-            _ if policies
-                .iter()
-                .any(|policy| refusal_in_body(policy, &head, &body).is_some()) =>
-            {
-                true
-            }
+            200..=299 if policies.iter().any(matches_release_if) => true,
             _ => routes
                 .iter()
                 .any(|settings| logged_out_cause(&head, &body, settings).is_some()),

@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::support::{
+    admin::list_all,
     client::Req,
     metrics::Scrape,
     proxy::{Proxy, ProxyBuilder, run_cli_in},
@@ -158,7 +159,7 @@ fn refusal_inside_a_200_reaches_the_client_with_its_own_id() {
     refusal.assert_marked(200, "not-executed");
     assert_eq!(refusal.json(), json!({"error": {"code": -32602}, "id": 42}));
 
-    proxy.wait_log_text("a lookup refused the caller");
+    proxy.wait_log_text("passing on a lookup's error");
     proxy.wait_log("the request", |event| {
         event.to_string().contains("matched outcome.release_if")
     });
@@ -166,15 +167,103 @@ fn refusal_inside_a_200_reaches_the_client_with_its_own_id() {
     let report = proxy.report(&[]).stdout;
     assert!(report.contains("matched outcome.release_if"), "{report}");
 
-    proxy
-        .send(&pay("null", 1))
-        .assert_problem(401, "caller-unknown", "not-executed");
+    // The error takes precedence over the `null`, which shows a user who is logged out.
+    let with_null = proxy.send(&pay("null", 1));
+    with_null.assert_marked(200, "not-executed");
     proxy
         .send(&pay("busy", 1))
         .assert_problem(503, "identity-unavailable", "not-executed");
     assert_eq!(api.executions_total(), 0);
 
     proxy.send(&pay("alice:1", 43)).assert_executed(200);
+}
+
+/// Starts an API that answers every request with the status in `X-Session` and an error, and
+/// oncegate with a condition for that error.
+fn failing_lookups(mode: &str) -> (Upstream, Proxy) {
+    let api = Upstream::start(Script::on_request(|exchange| {
+        let status = exchange.request.header("X-Session").unwrap_or("200");
+        let headers = [("Content-Type", "application/json"), ("Location", "/rpc")];
+        let body = br#"{"id":1,"error":{"code":1}}"#;
+        exchange.respond(status.parse().unwrap(), &headers, body);
+    }));
+    let proxy = builder(&api)
+        .defaults("outcome.unknown_if = ['json:/error']")
+        .route(&format!("name = 'pay'\npath = '/{{any}}'\nmode = '{mode}'"))
+        .start();
+    (api, proxy)
+}
+
+#[test]
+fn error_in_unknown_if_reaches_the_client_with_any_status_but_a_redirect() {
+    let (api, proxy) = failing_lookups("enforce");
+
+    for status in [200, 404, 500, 503] {
+        let error = proxy.send(&pay(status.to_string(), 42));
+        error.assert_marked(status, "not-executed");
+        assert_eq!(error.json(), json!({"id": 42, "error": {"code": 1}}));
+    }
+
+    let elsewhere = Req::post("/payments").key("k1").body(r#"{"auth": "200"}"#);
+    let cancellation = pay("200", 1).header("Idempotency-Cancel", "true");
+    for request in [pay("301", 1), pay("307", 1), elsewhere, cancellation] {
+        proxy
+            .send(&request)
+            .assert_problem(503, "identity-unavailable", "not-executed");
+    }
+
+    let only_lookups = api.requests().iter().all(|request| {
+        serde_json::from_slice::<Value>(&request.body.bytes).unwrap()["method"] == "me"
+    });
+    assert!(only_lookups);
+    assert_eq!(list_all(&proxy, "").len(), 0);
+}
+
+#[test]
+fn error_inside_a_200_that_refuses_nobody_fails_the_check() {
+    let (_api, proxy) = failing_lookups("enforce");
+
+    for _ in 0..5 {
+        proxy
+            .send(&pay("200", 1))
+            .assert_marked(200, "not-executed");
+    }
+
+    proxy.wait_until("the check fails", || proxy.report(&["--check"]).code == 1);
+    let report = proxy.report(&[]).stdout;
+    assert!(report.contains("with an error inside a 200"), "{report}");
+}
+
+#[test]
+fn shadow_mode_does_not_blame_the_caller_for_a_failed_lookup() {
+    let (_api, proxy) = failing_lookups("shadow");
+
+    proxy.send(&pay("500", 1));
+
+    proxy.wait_until("it is skipped", || {
+        shadow_stats(&proxy)["not_observed"] == 1
+    });
+}
+
+#[test]
+fn lookup_asks_for_graphqls_type_only_if_the_client_can_get_its_errors_in_that_type() {
+    const GRAPHQL: &str = "application/graphql-response+json";
+    let api = api();
+    let proxy = builder(&api).start();
+
+    for (path, accept, is_asked) in [
+        ("/rpc", format!("text/plain, {GRAPHQL};q=0.5"), true),
+        ("/rpc", format!("{GRAPHQL};q=0"), false),
+        ("/rpc", "*/*".to_owned(), false),
+        ("/payments", GRAPHQL.to_owned(), false),
+    ] {
+        let request = Req::post(path).key("k1").header("Accept", &accept);
+        proxy.send(&request.body(r#"{"auth": "expired"}"#));
+
+        let lookup = api.requests().pop().unwrap();
+        let asked = lookup.header("Accept").unwrap();
+        assert_eq!(asked.starts_with(GRAPHQL), is_asked, "{path} {accept}");
+    }
 }
 
 #[test]
