@@ -2,7 +2,7 @@
 
     POST /webhooks/stripe      accepts an event with the signature "valid", but loses it if the file "broken" exists
     POST /checkout/preview/    takes an HTML form
-    POST /graphql              takes a GraphQL mutation
+    POST /graphql              takes the mutation CreateTransfer, and the lookup and probe of graphql.toml
     POST /rpc                  takes a JSON-RPC call, unless it has the cookie "session=expired"
     POST /soap                 takes a SOAP envelope
 
@@ -50,8 +50,23 @@ class Protocols(api.Payments):
         self.respond(303, {}, {"Location": f"/thanks/{payment}"})
 
     def graphql(self, body):
-        payment = pay(json.loads(body)["variables"]["order"])
-        self.respond(200, {"data": {"pay": {"id": payment}}})
+        call = json.loads(body)
+        variables = call.get("variables", {})
+
+        user = api.USERS.get(self.headers.get("Authorization"))
+        if not user:
+            error = {"message": "Log in", "extensions": {"code": "UNAUTHENTICATED"}}
+            return self.respond(200, {"data": {"me": None}, "errors": [error]})
+
+        if "input" in variables:
+            payment = api.create_payment(variables["input"]["amount"], variables["input"])
+            data = {"createTransfer": {"__typename": "Payload", "id": payment["id"], "userErrors": []}}
+        elif "reference" in variables:
+            found = [payment for payment in api.LEDGER if payment.get("reference") == variables["reference"]]
+            data = {"transfers": [{**payment, "status": payment["status"].upper()} for payment in found]}
+        else:
+            data = {"me": {"id": user}}
+        return self.respond(200, {"data": data})
 
     def json_rpc(self, body):
         call = json.loads(body)

@@ -18,7 +18,8 @@ logging.disable()
 SCHEMA = """
 input Details { to: String!, amount: Int!, reference: String }
 type Entry { id: Int!, reference: String, status: String }
-type Query { transfers(reference: String!): [Entry!]! }
+type User { id: ID! }
+type Query { me: User, transfers(reference: String!): [Entry!]! }
 type Mutation {
     createTransfer(input: Details!): Entry
     createRefund(input: Details!): Entry
@@ -57,6 +58,7 @@ def resolve_transfers(_: None, info: GraphQLResolveInfo, reference: str) -> list
 
 
 query = QueryType()
+query.set_field("me", lambda _, info: {"id": user_of(info)})
 query.set_field("transfers", resolve_transfers)
 
 mutation = MutationType()

@@ -231,14 +231,12 @@ fn every_soap_transfer_is_made_exactly_once() {
 }
 
 /// Returns the body of a call of the mutation `name`. The spaces would not survive if it were
-/// serialized again. Only a transfer has an `operationName`, because the example lets other named
-/// operations pass.
+/// serialized again.
 fn mutation(name: &str, recipient: &str) -> String {
     let field = name[..1].to_lowercase() + &name[1..];
     let query = format!("mutation {name}($input: Details!) {{ {field}(input: $input) {{ id }} }}");
-    let name = json!((name == "CreateTransfer").then_some(name));
     let variables = json!({ "input": { "to": recipient, "amount": 1050 } });
-    format!(r#"{{ "operationName": {name}, "query": "{query}", "variables": {variables} }}"#)
+    format!(r#"{{ "operationName": "{name}", "query": "{query}", "variables": {variables} }}"#)
 }
 
 fn call(user: &str, name: &str, recipient: &str) -> Req {
@@ -270,8 +268,8 @@ fn every_identical_graphql_mutation_is_made_exactly_once() {
         }
     };
 
-    // The faults are planned by a key's number, so the keys are no UUIDs.
-    let file = read_repo_file("docs/examples/graphql.toml").replace("key.pattern", "# key.pattern");
+    let other_mutations = "[[route]]\nname = 'others'\npath = '/graphql'\nmode = 'enforce'\n";
+    let file = read_repo_file("docs/examples/graphql.toml") + other_mutations;
     let deployment = Service::start("graphql_bank").deploy(&file);
     let (transfers, others) = thread::scope(|scope| {
         let others = scope.spawn(|| {

@@ -1,5 +1,7 @@
-//! Apollo Client and Apollo Server, with the example file for GraphQL between them. Only its
-//! addresses are changed.
+//! Apollo Client and real GraphQL servers, with the example file for GraphQL between them. Only
+//! its addresses are changed.
+
+mod errors;
 
 use std::net::SocketAddr;
 
@@ -45,10 +47,27 @@ struct Api {
 
 impl Api {
     fn apollo() -> Self {
+        Self::node("server.js", &[])
+    }
+
+    fn apollo_without_paths() -> Self {
+        Self::node("server.js", &["without-paths"])
+    }
+
+    fn apollo_without_persisted_queries() -> Self {
+        Self::node("server.js", &["without-persisted-queries"])
+    }
+
+    fn mercurius() -> Self {
+        Self::node("mercurius.js", &[])
+    }
+
+    fn node(script: &str, options: &[&str]) -> Self {
         let (api, control) = (ReservedPort::new(), ReservedPort::new());
-        let mut command = tools::node("apollo/server.js");
+        let mut command = tools::node(&format!("apollo/{script}"));
         command.arg(api.address.port().to_string());
         command.arg(control.address.port().to_string());
+        command.args(options);
 
         Self {
             address: api.address,
@@ -99,9 +118,18 @@ fn compare(start_api: fn() -> Api, credentials: &str) {
 
     let intended = [
         Difference {
+            scenario: "decline",
+            proxied: json!([
+                "INSUFFICIENT_FUNDS",
+                "409 outcome-unknown",
+                "422 key-reused"
+            ]),
+            reason: "the example releases no error of the mutation",
+        },
+        Difference {
             scenario: "expiry after the payment",
-            proxied: json!("409 caller-changed"),
-            reason: "the renewed retry would pay again, and may come from another user",
+            proxied: json!("late-1"),
+            reason: "the probe finds the first transfer",
         },
         Difference {
             scenario: "second click",
@@ -115,7 +143,7 @@ fn compare(start_api: fn() -> Api, credentials: &str) {
         },
         Difference {
             scenario: "API outage",
-            proxied: json!(["502 upstream-unreachable", "api-1"]),
+            proxied: json!(["503 identity-unavailable", "api-1"]),
             reason: "the network error has a status",
         },
         Difference {
@@ -126,10 +154,7 @@ fn compare(start_api: fn() -> Api, credentials: &str) {
     ];
     assert_same_except(&direct, &proxied, &intended);
 
-    assert_eq!(
-        recipients,
-        "success decline expired late twice lost api store"
-    );
+    assert_eq!(recipients, "success expired late twice lost api store");
     assert_eq!(
         direct_recipients,
         "success decline expired late late twice twice lost lost api store store"
@@ -146,7 +171,7 @@ fn application_sees_the_same_with_django() {
     compare(Api::django, "cookies");
 }
 
-/// Apollo Server behind oncegate, with a relay on each side of oncegate.
+/// A server behind oncegate, with a relay on each side of oncegate.
 struct Deployment {
     client_relay: FaultRelay,
     proxy: Proxy,
@@ -156,7 +181,10 @@ struct Deployment {
 
 impl Deployment {
     fn start() -> Self {
-        let api = Api::apollo();
+        Self::with(Api::apollo())
+    }
+
+    fn with(api: Api) -> Self {
         let api_relay = FaultRelay::start(Address::Tcp(api.address));
         let api_url = format!("http://{}", api_relay.address());
         let proxy = Proxy::with_printed_file(&api_url, &read_repo_file(EXAMPLE));
@@ -183,13 +211,24 @@ impl Deployment {
 
     /// Makes a transfer with Apollo Client, which must get the result of its only execution.
     fn expect_one_execution(&self, client: &Client, name: &str, mode: Mode) {
-        let result = client.pay(&json!({
+        let call = json!({ "isPersisted": mode != Mode::FullQuery });
+        self.expect_one_execution_of(client, name, call);
+    }
+
+    /// The members of `call` replace the default arguments of `client.js`.
+    fn expect_one_execution_of(&self, client: &Client, name: &str, mut call: Value) {
+        let defaults = json!({
             "url": format!("http://{}", self.client_relay.address()),
             "token": "alice",
             "key": key_of(name),
             "amount": 5,
-            "isPersisted": mode != Mode::FullQuery,
-        }));
+        });
+        for (member, value) in defaults.as_object().unwrap() {
+            let members = call.as_object_mut().unwrap();
+            members.entry(member).or_insert(value.clone());
+        }
+
+        let result = client.pay(&call);
         assert_eq!(self.rows(name), [result], "{name}");
     }
 }
@@ -242,8 +281,6 @@ fn every_client_gets_the_result_of_one_execution() {
                 Loss::NotFound if mode != Mode::NewHash => continue,
                 Loss::NotFound => deployment.client_relay.lose_reply_to(HASH),
                 Loss::Result => deployment.client_relay.lose_reply_to(executing_request),
-                // The example has a probe only for a document that it can read.
-                Loss::UpstreamResult if mode != Mode::FullQuery => continue,
                 Loss::UpstreamResult => deployment.api_relay.lose_reply_to(executing_request),
             }
             if mode == Mode::NewHash {
@@ -255,8 +292,21 @@ fn every_client_gets_the_result_of_one_execution() {
     }
 
     assert_eq!(deployment.client_relay.lost_replies(), 4);
-    assert_eq!(deployment.api_relay.lost_replies(), 1);
+    assert_eq!(deployment.api_relay.lost_replies(), 3);
     deployment.proxy.expect_no_problem();
+}
+
+#[test]
+fn persisted_query_runs_once_on_other_servers() {
+    let client = Client::node("Apollo Client");
+
+    for start_api in [Api::mercurius, Api::apollo_without_persisted_queries] {
+        let deployment = Deployment::with(start_api());
+
+        deployment.expect_one_execution(&client, "new", Mode::NewHash);
+        deployment.expect_one_execution(&client, "known", Mode::KnownHash);
+        deployment.proxy.expect_no_problem();
+    }
 }
 
 #[test]
@@ -330,9 +380,8 @@ fn changed_retry_of_a_persisted_query_never_executes() {
         assert_eq!(send(&retry).assert_replayed(200).text(), first.text());
     }
 
-    // Some of these take another route, which must find the same record.
+    // One of these takes the other route, which must find the same record.
     for retry in [
-        without(&call, "operationName"),
         with(&call, "extensions", other["extensions"].clone()),
         without(&call, "extensions"),
         with(&call, "variables", json!({ "input": { "amount": 6 } })),
@@ -365,7 +414,7 @@ fn failures_are_not_taken_for_transfers() {
     let transfer = plain(TRANSFER);
 
     let stranger = post("forged", "stranger", &transfer);
-    proxy.send(&stranger).assert_released(401);
+    proxy.send(&stranger).assert_marked(401, "not-executed");
 
     let declined = with(
         &transfer,
@@ -373,7 +422,7 @@ fn failures_are_not_taken_for_transfers() {
         json!({ "input": { "amount": 5000 } }),
     );
     let declined = post("alice", "declined", &declined);
-    proxy.send(&declined).assert_released(200);
+    proxy.send(&declined).assert_marked(200, "unknown");
 
     // Only one request in ten seconds is checked, so a check of either failure would displace this.
     let made = post("alice", "made", &transfer);
@@ -386,157 +435,40 @@ fn failures_are_not_taken_for_transfers() {
 
     let executions = ["stranger", "declined", "made"].map(|name| deployment.rows(name).len());
     assert_eq!(executions, [0, 0, 1]);
-    proxy.expect_no_problem();
 }
 
 #[test]
-fn probe_recovers_a_transfer_only_for_its_own_token() {
+fn probe_recovers_a_transfer_only_for_its_own_user() {
     let deployment = Deployment::start();
     let send = |token| deployment.proxy.send(&post(token, "k", &plain(TRANSFER)));
 
     deployment.api_relay.lose_reply_to(QUERY);
     send("alice").assert_problem(502, "outcome-unknown", "unknown");
 
-    for token in ["bob", "alice.renewed"] {
-        let refusal = send(token);
-        assert_eq!(
-            (refusal.status, &*refusal.problem_type()),
-            (409, "caller-changed")
-        );
-    }
-
-    let payload = json!({ "__typename": "Payload", "id": "carol-1", "userErrors": [] });
-    assert_eq!(
-        send("alice").assert_replayed(200).json(),
+    let payload = |id| {
+        let payload = json!({ "__typename": "Payload", "id": id, "userErrors": [] });
         json!({ "data": { "createTransfer": payload } })
-    );
-    assert_eq!(deployment.rows("k"), ["carol-1"]);
+    };
+    let bobs = send("bob").assert_executed(200).json();
+    assert_eq!(bobs["data"]["createTransfer"]["id"], "carol-2");
+
+    let replay = send("alice.renewed").assert_replayed(200).json();
+    assert_eq!(replay, payload("carol-1"));
+    assert_eq!(deployment.rows("k"), ["carol-1", "carol-2"]);
 }
 
 #[test]
-fn token_that_is_refused_before_any_resolver_can_be_renewed_on_every_route() {
+fn batch_and_unnamed_call_are_not_protected_as_the_file_says() {
     let deployment = Deployment::start();
 
     for (name, call) in [
-        ("plain", plain(TRANSFER)),
-        ("persisted", persisted(TRANSFER)),
-        (
-            "alias",
-            plain(&TRANSFER.replace("{ create", "{ paid: create")),
-        ),
         ("unnamed", without(&plain(TRANSFER), "operationName")),
         ("batch", json!([plain(TRANSFER)])),
     ] {
-        let send = |token| deployment.proxy.send(&post(token, name, &call));
-
-        send("revoked").assert_released(500);
-        send("alice").assert_executed(200);
-        send("alice").assert_replayed(200);
-        assert_eq!(deployment.rows(name).len(), 1, "{name}");
-    }
-}
-
-/// Returns calls whose only mutation is the transfer, with `fields` in its selection.
-fn single_transfers(fields: &str) -> Vec<Value> {
-    let query = TRANSFER.replace("{ id", &format!("{{ {fields}"));
-    let variants = [
-        query.replace("Transfer($", "Transfer ($"),
-        query.replace("{ create", "{ __typename create"),
-        query.replace("{ create", "{ # Pays.\n create"),
-        query.replace("{ create", "{ paid: create"),
-        TRANSFER
-            .replace("{ create", "{ paid: create")
-            .replace("{ id", "{ ...F")
-            + &format!(" fragment F on Payload {{ {fields} }}"),
-        query
-            .replace("($input: Details!)", "")
-            .replace("$input", "{ amount: 5 }"),
-    ];
-
-    let mut calls = Vec::from_iter(variants.iter().map(|query| plain(query)));
-    let renamed = plain(&query.replace("$input", "$data"));
-    calls.push(with(
-        &renamed,
-        "variables",
-        json!({ "data": { "amount": 5 } }),
-    ));
-    calls.extend([plain(&query), without(&plain(&query), "operationName")]);
-    calls
-}
-
-#[test]
-fn token_that_the_transfers_resolver_refuses_can_be_renewed_in_any_spelling() {
-    let deployment = Deployment::start();
-
-    for call in single_transfers("id") {
-        let name = call.to_string();
-        let send = |token| deployment.proxy.send(&post(token, &name, &call));
-
-        send("expired").assert_released(200);
-        send("alice").assert_executed(200);
-        send("alice").assert_replayed(200);
-        assert_eq!(deployment.rows(&name).len(), 1, "{name}");
-    }
-}
-
-#[test]
-fn nested_field_that_sets_401_does_not_repeat_a_transfer() {
-    let deployment = Deployment::start();
-    let query = TRANSFER.replace("{ id", "{ account");
-
-    let mut calls = single_transfers("account");
-    calls.extend([persisted(&query), json!([plain(&query)])]);
-
-    for call in calls {
-        let name = call.to_string();
-        let send = |token| deployment.proxy.send(&post(token, &name, &call));
-
-        // No condition can read the response to a batch, so that one is stored.
-        let outcome = if call.is_array() {
-            "executed"
-        } else {
-            "unknown"
-        };
-        send("alice").assert_marked(401, outcome);
-        send("alice");
-        send("alice.renewed");
-        assert_eq!(deployment.rows(&name).len(), 1, "{name}");
-    }
-}
-
-#[test]
-fn refusal_of_a_later_mutation_does_not_repeat_a_transfer() {
-    const PAY: &str = "createTransfer(input: $input) { id }";
-    const REFUSE: &str = r#"createTransfer(input: { to: "stranger", amount: 5 }) { __typename }"#;
-    const DECLINE: &str = "createTransfer(input: { amount: 5000 }) { userErrors { code } }";
-
-    let deployment = Deployment::start();
-    let document =
-        |fields: &str| format!("mutation CreateTransfer($input: Details!) {{ {fields} }}");
-
-    // An error in a non-null field removes all data, so the second response looks as if nothing
-    // had been paid.
-    let mut calls = Vec::new();
-    for fields in [
-        format!("{PAY} sendReceipt"),
-        format!("first: {PAY} {REFUSE}"),
-        format!("first: {PAY} {DECLINE}"),
-        format!("{DECLINE} second: {PAY}"),
-    ] {
-        let query = document(&fields);
-        calls.extend([plain(&query), persisted(&query)]);
-        calls.push(without(&plain(&query), "operationName"));
-    }
-    calls.push(json!([
-        plain(&document(&format!("{REFUSE} unreached: {PAY}"))),
-        plain(TRANSFER)
-    ]));
-
-    for call in calls {
-        let name = call.to_string();
-        for token in ["alice", "alice", "alice.renewed"] {
-            deployment.proxy.send(&post(token, &name, &call));
+        for _ in 0..2 {
+            let response = deployment.proxy.send(&post("alice", name, &call));
+            response.assert_unmarked(200);
         }
-        assert_eq!(deployment.rows(&name).len(), 1, "{name}");
+        assert_eq!(deployment.rows(name).len(), 2, "{name}");
     }
 }

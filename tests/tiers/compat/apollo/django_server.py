@@ -1,4 +1,4 @@
-"""server.js as a Django application with Ariadne, sessions and CSRF protection. Run it with one gunicorn worker.
+"""bank.js as a Django application with Ariadne, sessions and CSRF protection. Run it with one gunicorn worker.
 
 GET / is a guest's page, and GET /login logs Alice in. Both return the CSRF token. GET /rows lists the transfers.
 """

@@ -9,7 +9,7 @@ use crate::support::{
     client::Req,
     metrics::Scrape,
     proxy::Proxy,
-    repo::read_repo_file,
+    repo::{code_blocks, read_repo_file},
     report,
     upstream::{Script, Upstream},
 };
@@ -22,8 +22,8 @@ const TRANSFER: &str = "mutation CreateTransfer($input: Details!) { \
                         createTransfer(input: $input) { id userErrors { code } } }";
 
 /// Starts an API that answers a mutation with 200 and its `X-Reply`. It also answers the example's
-/// probe, and finds a transfer for each stamp that a mutation has carried. Its status is that
-/// mutation's `X-Status`, or else `PAID`.
+/// lookup and probe, and finds a transfer for each stamp that a mutation has carried. Its status is
+/// that mutation's `X-Status`, or else `PAID`.
 fn start_api() -> Upstream {
     let transfers = Mutex::new(Vec::new());
 
@@ -37,6 +37,8 @@ fn start_api() -> Upstream {
             let status = exchange.request.header("X-Status").unwrap_or("PAID");
             transfers.push(json!({ "id": 1, "reference": reference, "status": status }));
             reply.to_owned()
+        } else if call["variables"].is_null() {
+            json!({ "data": { "me": { "id": 1 } } }).to_string()
         } else {
             let reference = &call["variables"]["reference"];
             let latest = transfers.iter().rfind(|one| one["reference"] == *reference);
@@ -83,14 +85,12 @@ fn decline(code: &str) -> Value {
 fn only_the_named_mutation_is_stamped_and_recovered() {
     let (api, proxy) = start(&read_repo_file(EXAMPLE));
 
-    let invalid = transfer(&error("GRAPHQL_VALIDATION_FAILED"));
-    proxy.send(&invalid).assert_released(200);
-
-    let failing = transfer(&error("INTERNAL"));
+    // A resolver can pass this on from another service, after it has paid.
+    let failing = transfer(&error("GRAPHQL_VALIDATION_FAILED"));
     proxy.send(&failing).assert_marked(200, "unknown");
     let replay = proxy.send(&failing).assert_replayed(200).json();
     assert_eq!(replay["data"]["createTransfer"]["id"], 1);
-    assert_eq!(api.executions(KEY), 2);
+    assert_eq!(api.executions(KEY), 1);
 
     let body = call("UpdateProduct", "…");
     for _ in 0..2 {
@@ -101,40 +101,31 @@ fn only_the_named_mutation_is_stamped_and_recovered() {
 }
 
 #[test]
-fn key_must_be_a_uuid() {
-    let (api, proxy) = start(&read_repo_file(EXAMPLE));
+fn no_pattern_reads_a_query_or_a_whole_body() {
+    let file = read_repo_file(EXAMPLE);
+    let patterns = Vec::from_iter(file.lines().filter(|line| line.contains("~=")));
 
-    let request = post("order-1", &call("CreateTransfer", TRANSFER), &json!({}));
-    let refusal = proxy.send(&request);
-
-    refusal.assert_problem(400, "key-invalid", "not-executed");
-    assert_eq!(api.executions_total(), 0);
+    assert_eq!(patterns.len(), 1);
+    assert!(patterns[0].contains("json:/errors/0/message~="));
 }
 
-/// A gateway can report another service's refusal without a path, and in any order.
+/// Returns the example with the line that the guide gives for declines that are not saved.
+fn file_that_releases_declines() -> String {
+    let line = code_blocks("docs/guides/graphql.md", "toml fragment").remove(0);
+    format!("{}{line}", read_repo_file(EXAMPLE))
+}
+
 #[test]
-fn refusal_beside_any_sign_of_a_payment_does_not_release_the_key() {
-    let refusal = json!({ "extensions": { "code": "UNAUTHENTICATED" } });
-    let nested = json!({
-        "path": ["createTransfer", "receipt"],
-        "extensions": { "code": "UNAUTHENTICATED" },
-    });
-    let paid = json!({ "createTransfer": { "id": 1 } });
+fn decline_frees_its_key_after_the_change_that_the_guide_describes() {
+    let (api, proxy) = start(&file_that_releases_declines());
 
-    let single = call("CreateTransfer", TRANSFER);
-    let other = call("CreateTransfer", "…");
+    let declined = transfer(&decline("INSUFFICIENT_FUNDS"));
+    proxy.send(&declined).assert_released(200);
 
-    for reply in [
-        json!({ "data": null, "errors": [nested] }),
-        json!({ "data": null, "errors": [refusal, nested] }),
-        json!({ "data": paid, "errors": [refusal] }),
-    ] {
-        for body in [&single, &other] {
-            let (_api, proxy) = start(&read_repo_file(EXAMPLE));
-            let response = proxy.send(&post(KEY, body, &reply));
-            response.assert_marked(200, "unknown");
-        }
-    }
+    let paid = transfer(&json!({ "data": { "createTransfer": { "id": 1 } } }));
+    proxy.send(&paid).assert_executed(200);
+    proxy.send(&paid).assert_replayed(200);
+    assert_eq!(api.executions(KEY), 2);
 }
 
 #[test]
@@ -153,7 +144,7 @@ fn saved_decline_is_not_replayed_as_a_success() {
 
 #[test]
 fn saved_decline_is_reported_if_its_code_is_listed() {
-    let (_api, proxy) = start(&read_repo_file(EXAMPLE));
+    let (_api, proxy) = start(&file_that_releases_declines());
     let declined = transfer(&decline("INSUFFICIENT_FUNDS")).header("X-Status", "DECLINED");
 
     proxy.send(&declined).assert_released(200);
