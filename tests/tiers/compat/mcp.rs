@@ -261,6 +261,20 @@ fn tool_that_asks_for_confirmation_runs_once() {
     );
 }
 
+/// Only the older protocol, which has sessions, has the error -32042.
+#[test]
+fn call_runs_once_after_the_user_has_opened_a_url() {
+    let deployment = Deployment::start(Sdk::TypeScript, "sessions");
+
+    let refusal = deployment.pay("unlinked");
+    assert!(refusal.contains("URL elicitation required"), "{refusal}");
+
+    for _ in 0..2 {
+        assert_eq!(deployment.pay("unlinked"), "paid unlinked");
+    }
+    assert_eq!(deployment.ledger(), json!(["unlinked"]));
+}
+
 #[test]
 fn retry_in_a_new_session_gets_its_result_and_keeps_that_session() {
     let deployment = Deployment::start(Sdk::TypeScript, "sessions");

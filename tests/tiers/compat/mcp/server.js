@@ -2,18 +2,20 @@
 // Usage: node server.js PORT LOOKUP_PORT LOOKUP_RESPONSE json|sessions|events
 //
 // `json` is the current protocol. The other two have the sessions of the older one, and answer in JSON or in events.
-// A transfer to `ask-…` needs the user's confirmation, and one to `busy` is postponed once.
+// A transfer to `ask-…` needs the user's confirmation, and one to `busy` is postponed once. The first one to
+// `unlinked` needs the user to open a URL.
 //
 // LOOKUP_RESPONSE is for a transfer to bob. The lookup service also lists the recipients of all transfers at /ledger.
 
 const http = require("node:http");
 const { NodeStreamableHTTPServerTransport, toNodeHandler } = require("@modelcontextprotocol/node");
-const { McpServer, createMcpHandler, inputRequired } = require("@modelcontextprotocol/server");
+const { McpServer, UrlElicitationRequiredError, createMcpHandler, inputRequired } = require("@modelcontextprotocol/server");
 const { z } = require("zod");
 
 const [port, lookupPort, lookupResponse, responseFormat] = process.argv.slice(2);
 const transfers = [];
 const sessions = new Map();
+let isLinked = false;
 
 function text(text) {
   return { content: [{ type: "text", text }] };
@@ -22,6 +24,12 @@ function text(text) {
 function createTransfer({ to }, { mcpReq }) {
   if (to === "busy" && !mcpReq.requestState()) {
     return inputRequired({ requestState: "postponed" });
+  }
+
+  if (to === "unlinked" && !isLinked) {
+    isLinked = true;
+    const link = { mode: "url", elicitationId: "1", url: "https://bank.example/link", message: "Link your account" };
+    throw new UrlElicitationRequiredError([link]);
   }
 
   if (to.startsWith("ask-")) {
