@@ -1,6 +1,9 @@
 //! The file of the guide on HTML forms.
 
-use crate::repo::{code_blocks, read_repo_file};
+use crate::{
+    page::Page,
+    repo::{code_blocks, read_repo_file},
+};
 
 pub const PAGE: &str = "docs/guides/html-forms.md";
 
@@ -33,7 +36,20 @@ pub fn with_optional_step(file: &str) -> String {
 
 /// Returns the `[[route]]` for a reader who already enforces, in shadow mode.
 pub fn added_route() -> String {
-    code_blocks(PAGE, "toml fragment").remove(0)
+    fragment("If you already enforce")
+}
+
+/// Puts the printed settings for Laravel in place of the two lines of `file` that they replace.
+pub fn with_laravel_settings(file: &str) -> String {
+    let line = |key| file.lines().find(|line| line.starts_with(key)).unwrap();
+
+    file.replace(line("replay.keep_headers = "), "")
+        .replace(line("scope = "), &fragment("With Laravel"))
+}
+
+fn fragment(section: &str) -> String {
+    let section = Page::read(PAGE).section(section);
+    section.blocks().next().unwrap().text.to_owned()
 }
 
 /// Returns the lines of the form's route.

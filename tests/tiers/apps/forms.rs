@@ -2,6 +2,8 @@
 //! guide on HTML forms. `forms/visit.js` has the steps, and `docs/testing.md` has the expected
 //! counts. An order is a purchase, a bill or an issue, and is named after its step.
 
+mod cookies;
+
 use rusqlite::Connection;
 
 use crate::{
@@ -51,6 +53,7 @@ enum Entry {
     /// The printed file, with a `retention` that a test can wait for.
     ShortRetention,
     OptionalStep,
+    LaravelSettings,
 }
 
 #[derive(Debug)]
@@ -187,6 +190,7 @@ impl Entry {
                 )
             }
             Self::OptionalStep => Some(forms_guide::with_optional_step(&file)),
+            Self::LaravelSettings => Some(forms_guide::with_laravel_settings(&file)),
         }
     }
 }
@@ -346,6 +350,19 @@ fn redmine() {
 #[test]
 fn laravel() {
     check_printed_file(Site::laravel, "Laravel");
+}
+
+/// After each double click, the browser gets no cookie, and must still reach its confirmation.
+#[test]
+fn laravel_settings_stop_a_late_click_and_keep_the_session() {
+    let [visit] = browse_each(Site::laravel, "visit", [Entry::LaravelSettings]);
+
+    visit.assert_pages(&[]);
+    for (name, intended) in INTENDED {
+        // This reload comes after the window.
+        let duplicates = usize::from(name == "late reload");
+        assert_eq!(visit.count(name), intended + duplicates, "{name}");
+    }
 }
 
 #[test]
