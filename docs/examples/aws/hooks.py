@@ -2,7 +2,8 @@
 
     client = boto3.client("pinpoint-sms-voice-v2", config=Config(proxies={}))
     protect(client, account="123456789012")
-    with_key(key, client.send_text_message, DestinationPhoneNumber=number, MessageBody=text)
+    for customer_id, number in recipients:
+        with_key(f"{job_key}-{customer_id}", client.send_text_message, DestinationPhoneNumber=number, MessageBody=text)
 
 Leave `endpoint_url` as it is, because the signature must cover the host name of AWS. Without `proxies={}`, botocore
 sends the request unencrypted to HTTP_PROXY, whatever NO_PROXY says. Send reads through a client without these hooks.
@@ -26,7 +27,7 @@ def protect(client, account):
 
 
 def with_key(key, operation, **arguments):
-    """Calls the operation with a key. Each call that a job makes needs its own key.
+    """Calls the operation with a key. Each call needs its own, such as the job's key followed by the item's ID.
 
     If the operation has a token such as ClientToken, pass the key there too. Otherwise botocore generates a new token
     for the job's retry, which then gets 422.

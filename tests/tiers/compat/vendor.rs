@@ -2,6 +2,7 @@
 //! server that checks `Host`.
 
 mod aws;
+mod without_key;
 
 use std::fs;
 
@@ -13,7 +14,7 @@ use crate::{
         client::Req,
         encryption::write_key_files,
         page::Page,
-        proxy::Proxy,
+        proxy::{ADMIN_TOKEN, Proxy},
         repo::read_repo_file,
         tls::TestCa,
         upstream::{Exchange, Request, Script, Upstream},
@@ -50,6 +51,7 @@ impl Vendor {
     fn oncegate(&self, file: &str) -> Proxy {
         let config = Proxy::builder(&self.api)
             .env("SSL_CERT_FILE", self.ca.path("ca.crt").to_str().unwrap())
+            .env("ONCEGATE_ADMIN_TOKEN", ADMIN_TOKEN)
             .env("HTTPS_PROXY", "http://127.0.0.1:9");
 
         let file = file
@@ -258,6 +260,35 @@ fn throttled_call_is_sent_again_with_the_aws_route() {
 
     vendor.serve_messages();
     assert_eq!([attempt(), attempt()], ["sms_1"; 2]);
+    assert_eq!(vendor.api.executions_total(), 1);
+}
+
+/// SQS's model gives this error the status 403, which releases the key by default. botocore
+/// recognizes it by its name with any status, and so does the example.
+#[test]
+fn call_that_sqs_has_throttled_is_sent_again() {
+    let json = r#"{"__type": "com.amazonaws.sqs#RequestThrottled", "message": "denied"}"#;
+    let xml = r#"<ErrorResponse xmlns="http://queue.amazonaws.com/doc/2012-11-05/">
+        <Error><Type>Sender</Type><Code>RequestThrottled</Code></Error></ErrorResponse>"#;
+
+    let vendor = Vendor::start();
+    let proxy = vendor.oncegate(&read_repo_file(AWS_EXAMPLE));
+    let (vendor_url, hook) = (vendor.api.https_url(), example_hook(&proxy));
+    let attempt = || job(["botocore", &vendor_url, &hook, "k"]);
+
+    for status in [400, 403] {
+        // This client reads only JSON, and reports the status of any other error.
+        for (body, code) in [(json, "RequestThrottled"), (xml, &status.to_string())] {
+            vendor.api.set_script(Script::on_request(move |exchange| {
+                exchange.respond(status, &[], body.as_bytes());
+            }));
+            assert_eq!(attempt(), code);
+        }
+    }
+
+    vendor.serve_messages();
+    assert_eq!([attempt(), attempt()], ["sms_1"; 2]);
+    assert_eq!(vendor.api.requests().len(), 5);
     assert_eq!(vendor.api.executions_total(), 1);
 }
 

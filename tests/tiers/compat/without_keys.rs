@@ -1,5 +1,7 @@
 //! The file of the guide for clients without keys, with a client library that retries by itself.
 
+mod csrf;
+
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use serde_json::json;

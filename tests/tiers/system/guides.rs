@@ -6,6 +6,7 @@ mod operations;
 mod protocols;
 mod stores;
 mod terminal;
+mod vendor;
 
 use self::terminal::Terminal;
 use crate::support::page::{Page, enforcing_starter};
