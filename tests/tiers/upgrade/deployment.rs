@@ -66,7 +66,7 @@ pub(crate) fn each_deployment(
     }
 }
 
-fn old_binary() -> PathBuf {
+pub(crate) fn old_binary() -> PathBuf {
     let path = env::var_os("ONCEGATE_TEST_OLD_BINARY")
         .expect("ONCEGATE_TEST_OLD_BINARY should be set; `tests/run upgrade` does that");
     fs::canonicalize(path).expect("ONCEGATE_TEST_OLD_BINARY should name a file")

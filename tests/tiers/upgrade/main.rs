@@ -3,8 +3,10 @@
 
 use test_support as support;
 
+mod copied_examples;
 mod deployment;
 mod requests;
+mod rollback;
 
 use std::process::Command;
 
@@ -13,6 +15,7 @@ use serde_json::json;
 use crate::{
     deployment::{Deployment, api, each_deployment},
     requests::requests,
+    rollback::{current_file_is_kept, old_file_is_put_back},
     support::{
         admin::{expect_transition, id_of, list_all, release, resolve},
         backend::Backend,
@@ -46,6 +49,8 @@ on_each_store! {
     claim_of_a_killed_process_is_held => killed;
     response_of_a_takeover_is_replayed => taken_over;
     verdict_is_honored => resolved;
+    rollback_of_only_the_binary_replays => current_file_is_kept;
+    rollback_with_the_old_file_fails_the_check_and_pays_again => old_file_is_put_back;
 }
 
 mod running_instances_answer_each_others_retries {
