@@ -49,8 +49,8 @@ jobs:
         if: contains(matrix.command, 'apps')
         with:
           node-version: 26
-      - name: Install micromamba, which installs Compose, nginx and Traefik
-        if: contains(matrix.command, 'docker')
+      - name: Install micromamba, which installs Compose, nginx, Traefik and the clients' runtimes
+        if: contains(matrix.command, 'docker') || contains(matrix.command, 'apps')
         uses: mamba-org/setup-micromamba@f457c30a868e4760d3a6fcea5f25dc655b8edf39 # v3.2.1
         with:
           init-shell: none

@@ -5,7 +5,7 @@
 //! Clients retry until they succeed, while the faults in [`faults`] occur and another user sends
 //! steady traffic. Only for Parse Server does an operator resolve records. [`browser`] uses
 //! Redmine's web interface instead. [`visit`] follows one customer through five frameworks, and
-//! [`forms`] one whose pages send no key.
+//! [`forms`] one whose pages send no key. [`languages`] tests the clients that the manual prints.
 
 use test_support as support;
 
@@ -19,6 +19,7 @@ mod browser;
 mod duplicates;
 mod faults;
 mod forms;
+mod languages;
 mod parse;
 mod process_group;
 mod redmine;

@@ -20,7 +20,7 @@ use crate::{
     },
 };
 
-const GUIDE: &str = "docs/guides/write-a-client.md";
+const REFERENCE: &str = "docs/reference/clients.md";
 const RESULTS: &str = "tests/tiers/compat/clients/results.md";
 
 /// A proxy, and the unreliable network between it and the client.
@@ -132,7 +132,7 @@ fn cell(shop: &Shop, executions: u64, scenario: impl FnOnce() -> String) -> Stri
 /// Checks the table row named `name`. `settings` are the documented lines of `[defaults]` that the
 /// client needs.
 fn check_row(name: &str, client: &Client, settings: &[&str], recipe: &str) {
-    let documentation = read_repo_file(GUIDE) + &read_repo_file(RESULTS);
+    let documentation = read_repo_file(REFERENCE) + &read_repo_file(RESULTS);
     let (mut shop, page) = (Shop::start(), web_page());
     let mut config = shop
         .proxy()
@@ -140,7 +140,7 @@ fn check_row(name: &str, client: &Client, settings: &[&str], recipe: &str) {
     for setting in settings {
         assert!(
             documentation.contains(setting),
-            "{GUIDE} does not mention {setting}"
+            "{REFERENCE} does not mention {setting}"
         );
         config = config.defaults(setting);
     }
