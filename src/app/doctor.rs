@@ -284,7 +284,12 @@ async fn check_forward_auth(settings: &Settings) -> Vec<Finding> {
             }
             Ok(StrangerLookup::Refused(status)) => {
                 let status = status.as_u16();
-                let message = format!("{name} gives no ID to an invented credential ({status})");
+                // This is no warning, because nothing that the operator does could end it.
+                let message = format!(
+                    "{name} gives no ID to an invented credential ({status}), but \
+                     forward_auth.identity is not tested: send a request with a real credential, \
+                     and run `oncegate report`"
+                );
                 Finding::ok(check, message)
             }
             Err(error) => Finding::warning(

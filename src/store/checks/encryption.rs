@@ -43,8 +43,11 @@ pub(crate) async fn diagnose(settings: &Settings) -> Option<Finding> {
         .collect();
     let example = mismatches.first()?;
 
+    // A record does not say which hash key derived its ID. Two runs of `oncegate init` differ in
+    // both keys, and a retry then never finds the record.
     let message = format!(
-        "cannot decrypt {} of {} sampled responses, so their retries get 409: {example}",
+        "cannot decrypt {} of {} sampled responses: {example}. If they were also stored with \
+         another store.hash_key, their retries execute again, and otherwise they get 409",
         mismatches.len(),
         rows.len()
     );

@@ -5,7 +5,9 @@ use crate::support::{
     backend::{Backend, each_durable_store},
     client::Req,
     doctor::{check_status, doctor, row},
-    encryption::{KEY, OTHER, assert_unreadable, secret_upstream, with_keys},
+    encryption::{
+        KEY, OTHER, assert_unreadable, proxy_with_replaced_keys, secret_upstream, with_keys,
+    },
     proxy::{Proxy, ProxyBuilder},
 };
 
@@ -112,7 +114,23 @@ fn other_key(backend: &Backend) {
     assert_eq!(upstream.executions_total(), 2);
 }
 
+/// Two runs of `oncegate init` differ in both keys.
+fn other_hash_key(backend: &Backend) {
+    let upstream = secret_upstream();
+    let proxy = proxy_with_replaced_keys(backend, &upstream);
+
+    let warning = row(&doctor(&proxy.config.file()).1, "store encryption");
+    assert!(
+        warning.contains("another store.hash_key, their retries execute again"),
+        "{warning}"
+    );
+
+    proxy.send(&Req::pay("order-8"));
+    assert_eq!(upstream.executions("order-8"), 2);
+}
+
 each_durable_store! {
+    doctor_says_that_retries_execute_again_with_another_hash_key => other_hash_key;
     log_and_doctor_name_another_encryption_key => other_key;
     operator_reads_the_decrypted_response => show_response;
     records_survive_key_rotation => rotate_keys;

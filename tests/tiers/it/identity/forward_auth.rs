@@ -5,9 +5,10 @@ use std::{thread, time::Duration};
 use super::{api_with_users, assert_compared, forward_auth_proxy, show_record};
 use crate::support::{
     client::Req,
-    doctor::{check_status, doctor},
+    doctor::{check_status, doctor, row},
     probe::{by_method, pay},
     proxy::run_cli,
+    report::wait_for_findings,
     upstream::{Script, Upstream},
 };
 
@@ -647,6 +648,23 @@ fn doctor_fails_if_an_invented_credential_gets_an_id() {
         );
     }
     assert_eq!((lookups(&upstream), upstream.requests().len()), (7, 7));
+}
+
+#[test]
+fn doctor_says_that_only_a_real_request_shows_a_wrong_identity() {
+    for mode in ["shadow", "enforce"] {
+        let upstream = Upstream::start(respond(401, ""));
+        let proxy = forward_auth_proxy(&upstream, "identity = 'json:/misspelt'")
+            .defaults(&format!("mode = '{mode}'"))
+            .start();
+
+        let row = row(&doctor(&proxy.config.file()).1, "forward-auth");
+        assert!(row.contains("forward_auth.identity is not tested"), "{row}");
+
+        upstream.set_script(respond(200, r#"{"id":1}"#));
+        proxy.send(&Req::pay("k1").auth("alice"));
+        wait_for_findings(&proxy, &["warning oncegate lookup-misconfigured"]);
+    }
 }
 
 #[test]
