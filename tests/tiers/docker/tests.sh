@@ -36,7 +36,7 @@ run_tests() {
     check "a checkout keeps the keys, and cron reports an undone edit of the proxy" checked_out
     check "the routine tasks start in a new shell" new_shell
     check "the site stays up when an image cannot be pulled" failed_pull
-    check "the site stays up when a deploy finds a typo" deployed_with_a_typo
+    check "the site stays up when a deploy finds a typo or a refused change" deployed_with_a_typo
     check "the site stays up when a reload finds a wrong port" reloaded_with_a_wrong_port
     check "a deploy of gunicorn leaves no unknown outcome" gunicorn_deployed
     check "an upgrade runs the new image, once doctor passes" upgraded

@@ -297,20 +297,36 @@ failed_pull() {
     expect_ledger
 }
 
+# expect_refused_deploy TEXT: the deploy commands of both guides must fail, and print TEXT.
+expect_refused_deploy() {
+    local page
+    for page in "$guide" "$operations"; do
+        expect_failure 1 "$1" enter "($(printed "$page" '-T oncegate doctor'))"
+    done
+}
+
 deployed_with_a_typo() {
-    local before page
+    local before
     before=$(start_times api oncegate proxy)
     replace app.py 'VERSION = 1' 'VERSION = 0'
-    replace "$config" key.required key.requierd
 
-    for page in "$guide" "$operations"; do
-        expect_failure 78 requierd enter "($(printed "$page" 'oncegate check'))"
-    done
+    replace "$config" key.required key.requierd
+    expect_refused_deploy requierd
+    replace "$config" key.requierd key.required
+
+    # This file is valid, so `check` accepts it, but oncegate would not start with it.
+    edit "$config" $'-json:/user_id\n+json:/other'
+    expect_refused_deploy 'fail  store configuration'
+    edit "$config" $'-json:/other\n+json:/user_id'
+
     expect "when the site started" "$before" "$(start_times api oncegate proxy)"
     quietly serves 1
-
     replace app.py 'VERSION = 0' 'VERSION = 1'
-    replace "$config" key.requierd key.required
+
+    # An API that cannot be reached must not block the deploy that repairs it.
+    replace "$config" api:9000 api:8000
+    quietly enter "($(printed "$guide" '-T oncegate doctor'))"
+    replace "$config" api:8000 api:9000
 }
 
 reloaded_with_a_wrong_port() {
