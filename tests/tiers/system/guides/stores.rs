@@ -126,6 +126,7 @@ fn postgresql_is_set_up_backed_up_and_restored() {
     let mut terminal = terminal_with_postgres(&server_dir);
 
     terminal.follow(&Page::guide("postgresql"));
+    terminal.follow(&Page::guide("redis").section("Check that it works"));
     terminal.expect_payments(1);
 
     terminal.stop("second");
