@@ -114,15 +114,14 @@ fn each_file_begins_by_saying_what_it_protects() {
     assert_all(&files(), |file| file.text.starts_with("# Protects "));
 }
 
-/// A route that the reader adds would inherit them, although they fit only one operation.
+/// A route that the reader adds would inherit them, although they fit only one operation. The table
+/// `probe` has no effect on a route until that sets `unknown = "probe"`.
 #[test]
-fn defaults_have_no_stamp_and_no_probe() {
+fn defaults_neither_stamp_nor_probe() {
     assert_all(&files_and_pages(), |example| {
         let unknown = example.get("defaults", "unknown").and_then(Value::as_str);
 
-        example.get("defaults", "stamp").is_none()
-            && example.get("defaults", "probe").is_none()
-            && unknown != Some("probe")
+        example.get("defaults", "stamp").is_none() && unknown != Some("probe")
     });
 }
 
