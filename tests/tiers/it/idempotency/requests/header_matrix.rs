@@ -1,7 +1,7 @@
 //! Pins the answer to a retry that changes one header, for each kind of scope, key, peer and
 //! header. The answers are in `tests/fixtures/header-matrix.md`.
 
-use std::{env, fs, mem};
+use std::{env, fs};
 
 use serde_json::json;
 
@@ -317,14 +317,20 @@ impl Sender<'_> {
         }
     }
 
-    /// `peers` has the name of each kind of peer, and a connection from it.
-    fn table_by_peer(&mut self, key: Key, route: usize, peers: &mut [(&str, Client)]) -> String {
+    /// `peers` has the name of each kind of peer, and a function that connects from it. oncegate
+    /// closes a connection that is opened long before its first request.
+    fn table_by_peer(
+        &mut self,
+        key: Key,
+        route: usize,
+        peers: &[(&str, impl Fn() -> Client)],
+    ) -> String {
         let to_row = |texts: &[&str; 3]| Vec::from(texts.map(str::to_owned));
         let mut titles = to_row(&["Header", "First", "Second"]);
         let mut rows = Vec::from_iter(CHANGES_BY_PEER.iter().map(to_row));
 
-        for (peer, client) in peers {
-            mem::swap(&mut self.client, client);
+        for (peer, connect) in peers {
+            self.client = connect();
             for (lists_header, suffix) in [(false, ""), (true, ", listed")] {
                 self.lists_header = lists_header;
                 titles.push(format!("{peer}{suffix}"));
@@ -332,7 +338,6 @@ impl Sender<'_> {
                     row.push(self.cell_with_delivery(key, route, change));
                 }
             }
-            mem::swap(&mut self.client, client);
         }
 
         rows.insert(0, titles);
@@ -413,11 +418,12 @@ fn answers_are_those_in_the_matrix() {
     let tables = [Key::Random, Key::Guessable, Key::Absent].map(|key| sender.table(key));
 
     let other_peer = Address::TcpFromOtherPeer(distrusting.address().tcp());
-    let mut peers = [
-        ("trusted", connect(trusting.address())),
-        ("local", connect(distrusting.address())),
-        ("other", connect(&other_peer)),
-    ];
+    let peers = [
+        ("trusted", trusting.address()),
+        ("local", distrusting.address()),
+        ("other", &other_peer),
+    ]
+    .map(|(name, address)| (name, move || connect(address)));
     let (api_key, webhook) = (0, COLUMNS.len() - 1);
     let tables_by_peer = [
         (Key::Random, api_key),
@@ -425,7 +431,7 @@ fn answers_are_those_in_the_matrix() {
         (Key::Absent, api_key),
         (Key::Random, webhook),
     ]
-    .map(|(key, route)| sender.table_by_peer(key, route, &mut peers));
+    .map(|(key, route)| sender.table_by_peer(key, route, &peers));
     assert_eq!(upstream.executions_total(), sender.executions);
 
     let actual = [
