@@ -24,7 +24,7 @@ use http::{
 };
 pub(crate) use oncegate_core::idempotency::message::request::{list, list_members};
 use oncegate_core::idempotency::{
-    ReceivedRequest, RecordId,
+    PeerKind, ReceivedRequest, RecordId,
     identity::received::{NominatedHeaders, RECORD_ID_HEADER, is_hop_by_hop},
     message::request::{remove_headers, single_header, trim_ows},
 };
@@ -180,6 +180,9 @@ pub(crate) fn rewrite_request(
     {
         let decremented = decrement_max_forwards(received);
         headers.try_insert(header::MAX_FORWARDS, decremented)?;
+    }
+    if hop.received.peer == PeerKind::Trusted {
+        placeholder::replace_unusable_address(headers)?;
     }
     forwarded::add_hop(headers, hop, settings)?;
 

@@ -1,17 +1,20 @@
-//! Gives the upstream a placeholder address for the clients of an untrusted proxy.
+//! Gives the upstream a placeholder address for a client whose address is unknown.
 //!
-//! Such a proxy's forwarding headers are removed, so its clients' addresses are unknown. If the
-//! proxy's own address took their place, the upstream could take every client for a local one.
+//! The forwarding headers of an untrusted proxy are removed, and a trusted one may send no address.
+//! If a proxy's own address took its place, the upstream could take every client for a local one.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use http::{HeaderMap, HeaderName, HeaderValue, header};
+use http::{
+    HeaderMap, HeaderName, HeaderValue,
+    header::{self, Entry},
+};
 use oncegate_core::idempotency::message::request::forwarded_values;
 
 use super::{
-    ClientHop, RewriteError,
+    ClientHop, RewriteError, entry,
     forwarded::{X_FORWARDED_FOR, X_FORWARDED_PROTO, forwarded_element},
-    header_value, list,
+    header_value, list, list_members,
 };
 use crate::upstream::ForwardedStyle;
 
@@ -102,6 +105,46 @@ impl Placeholder {
         }
         Ok(())
     }
+}
+
+/// Writes [`PLACEHOLDER_ADDRESS`] in place of the last entry of `X-Forwarded-For`, unless that is an
+/// address. nginx ignores a header that ends with `unknown`, and then takes this proxy's own address
+/// for the client's. Appending the peer instead would make Express take that for the client.
+pub(super) fn replace_unusable_address(headers: &mut HeaderMap) -> Result<(), RewriteError> {
+    let Entry::Occupied(mut received) = entry(headers, X_FORWARDED_FOR)? else {
+        return Ok(());
+    };
+    // A header without entries is treated like a missing one.
+    if received.iter().flat_map(list_members).next().is_none() {
+        return Ok(());
+    }
+
+    if let Some(line) = received.iter_mut().next_back() {
+        let bytes = line.as_bytes();
+        let start = memchr::memrchr(b',', bytes).map_or(0, |comma| comma + 1);
+
+        if !is_usable_address(bytes[start..].trim_ascii()) {
+            let space = if start == 0 { "" } else { " " };
+            let placeholder = format!("{space}{PLACEHOLDER_ADDRESS}");
+            *line = header_value([&bytes[..start], placeholder.as_bytes()].concat())?;
+        }
+    }
+    Ok(())
+}
+
+/// Accepts `IP`, `IPv4:PORT` and `[IPv6]:PORT`, except for what nginx refuses: a zone, port 0, and
+/// 255.255.255.255.
+fn is_usable_address(entry: &[u8]) -> bool {
+    let Ok(text) = str::from_utf8(entry) else {
+        return false;
+    };
+
+    let with_port = || {
+        let socket = text.parse::<SocketAddr>().ok()?;
+        (socket.port() != 0 && !text.contains('%')).then_some(socket.ip())
+    };
+    let address = text.parse::<IpAddr>().ok().or_else(with_port);
+    address.is_some_and(|address| address.to_canonical() != Ipv4Addr::BROADCAST)
 }
 
 /// Returns whether a client on the Internet can have `address`, according to IANA's registries of

@@ -170,3 +170,25 @@ fn unlisted_proxy_on_another_host_opens_no_page() {
         }
     }
 }
+
+/// Squid sends `unknown` with `forwarded_for off`, and nginx sends `unix:` for a client on a socket.
+#[test]
+fn listed_proxy_that_sends_no_address_opens_no_page() {
+    for file in [HTTP, FASTCGI] {
+        let nginx = private_site(file, Choice::ForwardedFor, "127.0.0.1");
+        let listed = format!("trusted_proxies = ['{OTHER_HOST}']");
+        let proxy = nginx.oncegate().set("server", &listed).start();
+
+        for entry in ["unknown", "unix:", "203.0.113.7:0", "255.255.255.255"] {
+            let front = ReverseProxy::nginx_location(&format!(
+                "location / {{
+                    proxy_pass http://{};
+                    proxy_bind {OTHER_HOST};
+                    proxy_set_header X-Forwarded-For {entry};
+                }}",
+                proxy.address().tcp()
+            ));
+            assert_eq!(statuses(front.port.address), NOBODY, "{file} {entry}");
+        }
+    }
+}

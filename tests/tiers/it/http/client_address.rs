@@ -376,3 +376,48 @@ fn listing_a_forwarding_header_in_connection_does_not_change_the_record() {
     proxy.send(&listing("X-Real-IP")).assert_replayed(201);
     assert_eq!(upstream.executions("k1"), 1);
 }
+
+#[test]
+fn last_entry_from_a_trusted_peer_is_an_address_or_the_placeholder() {
+    let upstream = Upstream::payments();
+    let on_socket = Proxy::builder(&upstream);
+    let socket = on_socket.dir().join("proxy.sock");
+    let on_socket = on_socket.set("server", &format!("listen = 'unix:{}'", socket.display()));
+    let on_tcp = Proxy::builder(&upstream)
+        .set("server", TRUST_LOOPBACK)
+        .set("upstream", "forwarded = 'none'");
+
+    let usable = ["203.0.113.7", "203.0.113.7:80", "2001:db8::1", "[::1]:80"];
+    let unusable = [
+        "unknown",
+        "unix:",
+        "_hidden",
+        "203.0.113",
+        "203.0.113.7:0",
+        "[::1]",
+        "fe80::1%eth0",
+        "[fe80::1%0]:80",
+        "255.255.255.255",
+        "::ffff:255.255.255.255",
+    ];
+
+    for proxy in [on_socket.start(), on_tcp.start()] {
+        let forward = |lines: &[&str]| {
+            let with_line = |request: Req, line: &&str| request.header("X-Forwarded-For", line);
+            proxy.send(&lines.iter().fold(Req::get("/"), with_line));
+            upstream.last_request().headers("x-forwarded-for").join("|")
+        };
+
+        for entry in usable {
+            let list = format!("unknown,{entry}");
+            assert_eq!(forward(&[&list]), list);
+        }
+        for entry in unusable {
+            assert_eq!(forward(&[entry]), PLACEHOLDER, "{entry}");
+        }
+        for entry in unusable.into_iter().chain([""]) {
+            let forwarded = forward(&["a", &format!("10.0.0.1, {entry}")]);
+            assert_eq!(forwarded, format!("a|10.0.0.1, {PLACEHOLDER}"), "{entry}");
+        }
+    }
+}
