@@ -1,7 +1,8 @@
 // A list of whole values in the search box, and the records that it selects.
 //
 // A value selects the records that have it exactly. Only if there are none does it select those
-// that have it in another case, or whose ID it names, because `aB1` and `Ab1` can be two orders.
+// that have it in another case or with other invisible characters, or whose ID it names, because
+// `aB1` and `Ab1` can be two orders.
 
 import { referenceValues, shortId } from "./record.js";
 
@@ -34,7 +35,7 @@ export function parseList(query) {
  * `order-2`.
  * @type {(value: string) => string}
  */
-const quote = (value) => `"${value.replaceAll('"', '""')}"`;
+export const quote = (value) => `"${value.replaceAll('"', '""')}"`;
 
 /**
  * Returns the query for pasted text, which is always a list. Blank text gives an empty list,
@@ -69,10 +70,15 @@ function identifiers(record) {
   return [record.id, record.stamp, record.path, ...referenceValues(record)];
 }
 
+/**
+ * Mail and chat programs add characters such as a zero-width space to the text that they display.
+ * @type {(text: string) => string}
+ */
+const visiblePart = (text) => text.replaceAll(/\p{Default_Ignorable_Code_Point}/gu, "").trim();
 /** @type {(text: string) => string} */
-const foldCase = (text) => text.toUpperCase();
+const fold = (text) => visiblePart(text).toUpperCase();
 /** @type {(value: string) => string | undefined} */
-const namedId = (value) => NAMED_ID.exec(value)?.[1].toLowerCase();
+const namedId = (value) => NAMED_ID.exec(visiblePart(value))?.[1].toLowerCase();
 /** @type {(value: string, record: ListedRecord) => boolean} */
 const namesId = (value, record) =>
   Boolean(namedId(value)) && record.id.startsWith(/** @type {string} */ (namedId(value)));
@@ -85,15 +91,17 @@ export const exactMatches = (list, record) =>
   /** @type {string[]} */ ([...new Set(identifiers(record))]).filter((value) => list.has(value));
 
 /**
- * Returns a function that gives the values of `list` that a record has in any case, or that name its ID.
+ * Returns a function that gives the values of `list` that a record has loosely, or that name its ID.
  * @type {(list: Set<string>) => (record: ListedRecord) => string[]}
  */
 export function looseMatcher(list) {
-  const byText = Map.groupBy(list, foldCase);
+  const byText = Map.groupBy(list, fold);
+  // A value without a visible character must not match every record that lacks a stamp or a path.
+  byText.delete("");
   const byShortId = Map.groupBy([...list].filter(namedId), (value) => shortId({ id: namedId(value) }));
 
   return (record) => {
-    const texts = identifiers(record).flatMap((value) => byText.get(foldCase(value ?? "")) ?? []);
+    const texts = identifiers(record).flatMap((value) => byText.get(fold(value ?? "")) ?? []);
     const ids = byShortId.get(shortId(record))?.filter((value) => namesId(value, record)) ?? [];
     return [...new Set([...texts, ...ids])];
   };
@@ -128,7 +136,8 @@ export function listWarning(list, records) {
 }
 
 /**
- * Names the values in `list` that have selected one of `records` only by ignoring case.
+ * Names the values in `list` that have selected one of `records` only by ignoring case and
+ * invisible characters.
  * @type {(list: Set<string>, records: ListedRecord[]) => string}
  */
 export function otherCaseWarning(list, records) {
@@ -137,7 +146,8 @@ export function otherCaseWarning(list, records) {
     .filter((record) => !exactMatches(list, record).length)
     .flatMap((record) => looseMatches(record).filter((value) => !namesId(value, record)));
 
-  return nameValues("Check that these are the same orders, because upper and lower case differ:", [...new Set(values)]);
+  const label = "Check that these are the same orders, because invisible characters or upper and lower case differ:";
+  return nameValues(label, [...new Set(values)]);
 }
 
 /**

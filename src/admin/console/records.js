@@ -6,7 +6,7 @@
 
 import { findRecord, isReadOnly } from "./api.js";
 import { byId, countRecords, element, routeLabel, showNotice, untrusted } from "./dom.js";
-import { listWarning, parseList, pastedList } from "./list.js";
+import { listWarning, parseList, pastedList, quote } from "./list.js";
 import { RECORD_PREFIX, displayName, showDetails } from "./record.js";
 import { confirmResolution } from "./resolve.js";
 import { MAX_PARTIAL_MATCHES, isRecordId, matchingPages, unreadableWarning } from "./search.js";
@@ -237,6 +237,11 @@ async function loadMatches(query, signal) {
   showProgress();
   for await (const page of matchingPages(view().filter, query, signal)) {
     signal.throwIfAborted();
+    if (page.isOneValue) {
+      search.value = quote(query);
+      return loadMatches(search.value, signal);
+    }
+
     addRows(page.records);
     scanned += page.scanned;
     unreadable += page.unreadable_references;

@@ -22,7 +22,7 @@ export function unreadableWarning(count, consequence) {
 /**
  * Yields pages, as `recordPages` does, of the records that match both `query` and the query
  * parameters in `filter`. Each record says whether its match `isPartial`, and a page says if it
- * `omitsPartialMatches`.
+ * `omitsPartialMatches`. The last page says if a list `isOneValue`.
  */
 export async function* matchingPages(filter, query, signal) {
   // The server searches for substrings, so `order-1` would also select `order-10`. A list has whole
@@ -35,7 +35,7 @@ export async function* matchingPages(filter, query, signal) {
   const pages = limitPartialMatches(parameters, signal);
 
   const detailsByRoute = new Map();
-  for await (const page of list ? selectedByList(list, pages) : pages) {
+  for await (const page of list ? selectedByList(list, query, pages) : pages) {
     const records = [];
     const exactCount = page.records.length - page.partial_matches;
     for (const [index, record] of page.records.entries()) {
@@ -73,22 +73,28 @@ async function* limitPartialMatches(parameters, signal) {
 /**
  * Yields `pages` with only the records that `list` selects. The loose matches come with the last
  * page, because any page can have an exact match that rules them out.
+ *
+ * The list `isOneValue` if it selects nothing, but a record has all of `query`, such as `Smith, Jo`.
+ * The list comes first, so that a client cannot choose a reference that hides an operator's list.
  */
-async function* selectedByList(list, pages) {
+async function* selectedByList(list, query, pages) {
   const looseMatches = looseMatcher(list);
+  const wholeMatches = looseMatcher(new Set([query]));
+  let hasWholeMatch = false;
   const isExact = (record) => exactMatches(list, record).length > 0;
   const candidates = [];
 
   for await (const page of pages) {
     const matching = page.records.filter((record) => looseMatches(record).length);
     candidates.push(...matching);
+    hasWholeMatch ||= page.records.some((record) => wholeMatches(record).length);
 
     const records = matching.filter(isExact);
     if (!page.cursor) {
       const remainingMatches = looseMatcher(withoutExactMatch(list, candidates));
       records.push(...candidates.filter((record) => !isExact(record) && remainingMatches(record).length));
     }
-    yield { ...page, records };
+    yield { ...page, records, isOneValue: !page.cursor && !candidates.length && hasWholeMatch };
   }
 }
 

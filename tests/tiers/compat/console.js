@@ -849,7 +849,7 @@ const scenarios = {
   },
 
   async inexactPaste(browser) {
-    const page = await openQueue(browser, 4, CLIPBOARD);
+    const page = await openQueue(browser, 6, CLIPBOARD);
     const expectRows = async (lines, references) => {
       await pasteColumn(page, lines);
       await waitForText(page, `0 of ${references.length} record`);
@@ -867,6 +867,14 @@ const scenarios = {
       await expectRows([text], ["CON-2"]);
       assert.equal(await page.locator("#records-warning").textContent(), "");
     }
+
+    await expectRows([`${shortId}\u200b`], ["CON-2"]);
+    await expectRows(["\u200bCON-\u00ad20"], ["CON-20"]);
+    await waitForText(page, "invisible characters");
+
+    // A line with a comma is a list, unless none of its values is found.
+    await expectRows(["Smith, Jo"], ["Smith, Jo"]);
+    await expectRows(["CON-2, CON-20"], ["CON-2", "CON-20"]);
 
     await expectRows(["ab1"], ["Ab1", "aB1"]);
     await waitForText(page, "Several records match ab1.");

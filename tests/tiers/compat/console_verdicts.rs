@@ -156,11 +156,14 @@ fn pasted_short_id_other_case_or_error_page_reference_finds_the_record() {
     for order in ["CON-2", "CON-20", "aB1", "Ab1"] {
         make_unknown(&proxy, &upstream, &payment(order, order));
     }
+    for (key, order) in [("name", "Smith, Jo"), ("list", "CON-2, CON-20")] {
+        make_unknown(&proxy, &upstream, &payment(key, order));
+    }
     let browser = payment("CON-2", "CON-2").header("Accept", "text/html,application/xhtml+xml");
 
     browse("inexactPaste", &proxy, &proxy.send(&browser).text());
 
-    assert_eq!(upstream.executions_total(), 4);
+    assert_eq!(upstream.executions_total(), 6);
 }
 
 #[test]
