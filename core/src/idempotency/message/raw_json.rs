@@ -66,6 +66,10 @@ pub(crate) struct Outline<'a> {
 }
 
 impl<'a> Outline<'a> {
+    /// An object with this many members is read again instead. Their positions take several times
+    /// the memory of their text, which `limits.body_memory` does not count.
+    const MAX_MEMBERS: usize = 4096;
+
     /// Starts the outline of `text`. The caller must discard it unless that proves to be valid.
     pub(crate) fn new(text: &'a str) -> Self {
         const USUAL_MEMBERS: usize = 16;
@@ -78,14 +82,16 @@ impl<'a> Outline<'a> {
 
     /// Adds a member. Its `name` and `value` may include whitespace around them.
     pub(crate) fn add_member(&mut self, name: Range<usize>, value: Range<usize>) {
-        self.members.push((name, value));
+        if self.members.len() < Self::MAX_MEMBERS {
+            self.members.push((name, value));
+        }
     }
 
     pub(super) fn document(&self) -> RawJson<'a> {
         RawJson(self.text.trim_ascii())
     }
 
-    /// Like [`RawJson::members`].
+    /// Like [`RawJson::members`], but also `None` if the outline has reached its limit.
     pub(super) fn members(&self) -> Option<impl Iterator<Item = (RawJson<'a>, RawJson<'a>)>> {
         let part = |range: &Range<usize>| RawJson(self.text[range.clone()].trim_ascii());
         let members = self
@@ -93,7 +99,8 @@ impl<'a> Outline<'a> {
             .iter()
             .map(move |(name, value)| (part(name), part(value)));
 
-        self.document().0.starts_with('{').then_some(members)
+        let is_complete = self.members.len() < Self::MAX_MEMBERS;
+        (is_complete && self.document().0.starts_with('{')).then_some(members)
     }
 }
 

@@ -86,3 +86,31 @@ fn key_is_found_in_bounded_memory() {
     );
     attack("reference = ['json:/id']", JSON, 8 * MIB, ["", "[", ""]);
 }
+
+/// The limit is what the reference advises for this budget.
+#[test]
+fn flat_objects_stay_within_the_advised_memory() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream)
+        .env("TOKIO_WORKER_THREADS", "8")
+        .set("limits", "body_memory = '64MiB'")
+        .defaults("fingerprint.body = 'json'")
+        .defaults("reference = ['json:/0']")
+        .start();
+
+    let members = (0..104_000).rev().map(|name| format!(r#""{name:x}":0"#));
+    let body = format!("{{{}}}", Vec::from_iter(members).join(","));
+    assert!(body.len() <= MIB);
+
+    let statuses = parallel(100, |index| {
+        let request = Req::pay(&format!("k{index}")).body(body.clone());
+        proxy.send(&request).status
+    });
+
+    let executed = statuses.iter().filter(|&&status| status == 201).count();
+    assert!(executed > 0 && statuses.iter().all(|status| [201, 503].contains(status)));
+    assert_eq!(upstream.executions_total(), executed);
+
+    let peak = proxy.peak_memory() >> 20;
+    assert!(peak <= 192, "peak memory was {peak} MiB");
+}
