@@ -117,7 +117,8 @@ impl ProxyError {
             limits::log_overload(limit, &route.name);
         }
 
-        access.is_abandoned = matches!(self, Self::ClientDisconnected { .. });
+        access.is_abandoned = matches!(self, Self::ClientDisconnected { .. })
+            || self.rejection() == Some(&Rejection::Overloaded(Overload::LongMatches));
         access.is_refused_repeat = matches!(
             self.rejection(),
             Some(

@@ -21,6 +21,7 @@ pub(super) fn log_overload(overload: Overload, route: &RouteName) {
     static STALE_CLAIMS: OncePerMinute = LogLimiter::new();
     static EXECUTIONS: OncePerMinute = LogLimiter::new();
     static NEW_KEYS: OncePerMinute = LogLimiter::new();
+    static LONG_MATCHES: OncePerMinute = LogLimiter::new();
     static STORE_SPACE: OncePerMinute = LogLimiter::new();
 
     let (limiter, setting) = match overload {
@@ -29,6 +30,10 @@ pub(super) fn log_overload(overload: Overload, route: &RouteName) {
         Overload::StaleClaims => (
             &STALE_CLAIMS,
             "none: the proxy or store is too slow to use a claim within half its lease",
+        ),
+        Overload::LongMatches => (
+            &LONG_MATCHES,
+            "none: clients leave while their requests wait for long matches of patterns",
         ),
         Overload::Executions => (&EXECUTIONS, "max_executions"),
         Overload::NewKeys => (&NEW_KEYS, "limits.new_keys_per_caller"),

@@ -20,7 +20,7 @@ use super::{
     access_log::AccessLog,
     body::{self, Body, Resumed, Upload},
     error::{ProxyError, problem_reply},
-    matching,
+    matching::Queue,
     passthrough::{self, ForwardResult},
     protect::{identify, protect},
     reply::{
@@ -53,6 +53,7 @@ pub(crate) struct ValidRequest<U> {
 /// A request that will be rejected. Its `upload` is kept so that it can be read and discarded.
 pub(crate) struct MalformedRequest<U> {
     config: Arc<ConfigSnapshot>,
+    client: Arc<dyn ClientConnection>,
     parts: Parts,
     upload: U,
     error: ProtocolError,
@@ -83,6 +84,7 @@ pub(crate) fn prepare<U: Upload>(
         })),
         Err(error) => Prepared::Malformed(Box::new(MalformedRequest {
             config,
+            client,
             parts,
             upload,
             error,
@@ -111,7 +113,8 @@ pub(crate) async fn respond(
     if context.inbound.validated.is_final_recipient {
         access.cause = Some(Cause::no_fault("`Max-Forwards` is 0"));
         let reply = final_recipient_reply();
-        let finishing = finish_unrouted(reply, &context.config, &context.inbound.parts, access);
+        let (client, request) = (&*context.client, &context.inbound.parts);
+        let finishing = finish_unrouted(reply, &context.config, client, request, access);
         return Box::pin(finishing).await;
     }
 
@@ -202,6 +205,7 @@ async fn reject_malformed(
 ) -> Response<Body> {
     let MalformedRequest {
         config,
+        client,
         parts,
         upload,
         error,
@@ -210,7 +214,7 @@ async fn reject_malformed(
     let problem = Problem::protocol_error(*error);
     let no_error_json = None;
     let reply = problem_reply(problem, config, no_error_json, parts, upload, access).await;
-    finish_unrouted(reply, config, parts, access).await
+    finish_unrouted(reply, config, &**client, parts, access).await
 }
 
 fn final_recipient_reply() -> Reply {
@@ -226,6 +230,7 @@ fn final_recipient_reply() -> Reply {
 async fn finish_unrouted(
     mut reply: Reply,
     config: &Arc<ConfigSnapshot>,
+    client: &dyn ClientConnection,
     request: &Parts,
     access: &mut AccessLog,
 ) -> Response<Body> {
@@ -236,7 +241,7 @@ async fn finish_unrouted(
             (Arc::clone(routed.route), routed.admission)
         }
     };
-    let Ok((route, admission)) = matching::run_matcher(estimate).await else {
+    let Ok((route, admission)) = Queue::WhileConnected(client).run(estimate).await else {
         return reply.response;
     };
 

@@ -96,7 +96,14 @@ pub(crate) async fn run_limited<T: Send + 'static>(
     permits: &'static Semaphore,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, JoinError> {
-    let permit = permits.acquire().await;
+    run_with(permits.acquire().await, work).await
+}
+
+/// Runs `work` on a blocking thread, and then drops `permit`.
+pub(crate) async fn run_with<T: Send + 'static>(
+    permit: impl Send + 'static,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, JoinError> {
     spawn_blocking(move || {
         // The work continues after its caller is cancelled, so it must own the permit.
         let _permit = permit;

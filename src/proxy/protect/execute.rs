@@ -272,10 +272,7 @@ impl Execution {
                     .await;
 
                 let needs_cause = release_verification.is_some();
-                let classified = match self.classify(&call.result, needs_cause) {
-                    Some(classified) => classified,
-                    None => Box::pin(self.classify_off_worker(&call.result, needs_cause)).await,
-                };
+                let classified = self.classify(&call.result, needs_cause).await;
                 (call, classified)
             });
             guard.renew_during(work).await

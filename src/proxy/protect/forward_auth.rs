@@ -14,7 +14,7 @@ use oncegate_core::{
             digest::Digest,
         },
         policy::{
-            ForwardAuth, Policy,
+            ForwardAuth, Mode, Policy,
             response_conditions::{LookupError, ResponseFields},
         },
     },
@@ -27,7 +27,7 @@ use crate::{
     fault::{Cause, Fault, LookupKind},
     proxy::{
         error::LoggedOut,
-        matching,
+        matching::Queue,
         reply::{self, content_coding},
         request::RequestContext,
     },
@@ -158,7 +158,7 @@ pub(super) async fn look_up(
         Ok(identity) => identity,
         Err(error) => {
             let status = response.head.status;
-            let lookup = Box::pin(without_identity(context, settings, response)).await;
+            let lookup = Box::pin(without_identity(context, settings, response)).await?;
             return lookup.ok_or_else(|| unavailable(IdentityFailure::NoId(status), error));
         }
     };
@@ -192,7 +192,7 @@ async fn without_identity(
     context: &RequestContext,
     settings: &ForwardAuth,
     response: AuthResponse,
-) -> Option<Lookup> {
+) -> Result<Option<Lookup>, Rejection> {
     static WARNINGS: LogLimiter<60> = LogLimiter::new();
     let (route, status) = (context.route(), response.head.status);
 
@@ -201,7 +201,11 @@ async fn without_identity(
         let (head, body) = (response.head.clone(), response.body.clone());
         move || reported_error(&route.policy, &head, &body)
     };
-    let error = matching::run_matcher(find_error).await.ok()?;
+    let queue = match route.policy.mode {
+        Mode::Enforce => Queue::WhileConnected(&*context.client),
+        Mode::Shadow | Mode::Off => Queue::Worker,
+    };
+    let error = queue.run(find_error).await?;
 
     // GraphQL sets a field to `null` whether its resolver has refused the caller or failed, so a
     // named failure overrides the signs of a logout.
@@ -221,7 +225,7 @@ async fn without_identity(
 
     if error.is_none() || !shares_errors(context, settings) {
         let logged_out = || response.into_logged_out(&route.name, &settings.request, cause);
-        return refusal.is_some().then(logged_out).map(Lookup::LoggedOut);
+        return Ok(refusal.is_some().then(logged_out).map(Lookup::LoggedOut));
     }
 
     // A mistake in the template may get the same error as an expired session.
@@ -233,7 +237,7 @@ async fn without_identity(
              and check forward_auth.body (logged once per minute)"
         );
     }
-    Some(Lookup::Denied(Box::new(response), cause))
+    Ok(Some(Lookup::Denied(Box::new(response), cause)))
 }
 
 /// Applies the route's conditions to the response to a lookup by POST. A redirect reports no error,

@@ -25,13 +25,12 @@ use oncegate_core::{
 use tokio::time::Instant;
 
 use crate::proxy::{
-    ConfigSnapshot,
     access_log::AccessLog,
     body::{self, PeekEnd, Upload},
-    matching::{self, WORKER_BUDGET},
+    matching::Queue,
     observe::missed_when,
     protect::{operation, parsed_body::ParsedBody},
-    request::{InboundHead, RequestContext, request_head},
+    request::{RequestContext, request_head},
 };
 
 pub(super) struct Admitted {
@@ -74,25 +73,22 @@ impl ByHead {
         }
     }
 
-    /// Returns `None` if matching the key exceeds `budget`.
-    fn decide(config: &ConfigSnapshot, inbound: &InboundHead, budget: MatchBudget) -> Option<Self> {
-        let head = request_head(inbound);
-        let no_body = None;
-        let routed = budget.run(|| config.routes.admit(&head, no_body))?;
-        missed_when::record(config, &routed, &head, no_body);
-
-        Some(Self::new(routed.route, routed.admission, routed.body_limit))
-    }
-
-    async fn decide_off_worker(context: &RequestContext) -> Self {
+    async fn decide(context: &RequestContext) -> Self {
         let config = Arc::clone(&context.config);
         let inbound = Arc::clone(&context.inbound);
-        let decide = move || Self::decide(&config, &inbound, MatchBudget::Unlimited);
+        let decide = move |budget: MatchBudget| {
+            let (head, no_body) = (request_head(&inbound), None);
+            let routed = budget.run(|| config.routes.admit(&head, no_body))?;
+            missed_when::record(&config, &routed, &head, no_body);
 
-        let decided = matching::run_long_match(decide).await;
-        decided.ok().flatten().unwrap_or_else(|| {
+            Some(Self::new(routed.route, routed.admission, routed.body_limit))
+        };
+
+        let queue = Queue::WhileConnected(&*context.client);
+        let decided = queue.parse_and_match(0, decide).await;
+        decided.unwrap_or_else(|rejection| {
             let defaults = &context.config.routes.defaults;
-            Self::new(defaults, Admission::Reject(Rejection::Draining), None)
+            Self::new(defaults, Admission::Reject(rejection), None)
         })
     }
 }
@@ -155,10 +151,7 @@ pub(super) async fn admit(
     let ByHead {
         mut admitted,
         body_limit,
-    } = match ByHead::decide(config, &context.inbound, WORKER_BUDGET) {
-        Some(by_head) => by_head,
-        None => Box::pin(ByHead::decide_off_worker(context)).await,
-    };
+    } = ByHead::decide(context).await;
     access.set_route(
         &admitted.route,
         config,
@@ -338,9 +331,9 @@ async fn admit_with_body(
         })
     };
 
-    // Large bodies and long matches take another thread, which can fail during shutdown.
-    let decided = matching::run_parser_and_matcher(length, decide).await;
-    let admitted = decided.unwrap_or_else(|| by_head.reject(Rejection::Draining));
+    let queue = Queue::WhileConnected(&*context.client);
+    let decided = queue.parse_and_match(length, decide).await;
+    let admitted = decided.unwrap_or_else(|rejection| by_head.reject(rejection));
 
     access.set_route(
         &admitted.route,

@@ -33,7 +33,8 @@ use super::{
 use crate::{
     fault::{Cause, Fault},
     proxy::{
-        ConfigSnapshot, Proxy, matching,
+        ConfigSnapshot, Proxy,
+        matching::Queue,
         observe::shadow::Unlisted,
         random::random_token,
         reply::problem::cause,
@@ -445,7 +446,7 @@ impl Observer {
             Some(key.and_then(|key| Parsed::new(&route, &head, key, &fields)))
         };
 
-        let parsed = matching::run_parser_and_matcher(length, parse).await;
+        let parsed = Queue::Worker.parse_and_match(length, parse).await;
         parsed.unwrap_or(Err(NoClaim::NotObserved(Cause::no_fault(
             "oncegate is shutting down",
         ))))

@@ -149,6 +149,8 @@ pub enum Limit {
     /// On every attempt to claim the key, too much of the lease elapsed before the request could be
     /// sent. Not configurable.
     StaleClaims,
+    /// A client left while its request waited for long matches of patterns. Not configurable.
+    LongMatches,
     /// `limits.waiters`, `limits.waiters_per_key`
     Waiters,
     /// The rest of the store is reserved for configured routes.
@@ -169,6 +171,7 @@ impl From<Overload> for Limit {
             Overload::StoreSpace => Self::StoreSpace,
             Overload::NewKeys => Self::NewKeys,
             Overload::StaleClaims => Self::StaleClaims,
+            Overload::LongMatches => Self::LongMatches,
         }
     }
 }

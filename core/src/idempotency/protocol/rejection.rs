@@ -247,6 +247,8 @@ pub enum Overload {
     /// The key was claimed several times, but each time too little of the lease was left to send
     /// the request.
     StaleClaims,
+    /// The client closed its connection while its request waited for long matches of patterns.
+    LongMatches,
 }
 
 /// Returns the `Retry-After` seconds for an operation that has been running for `age`: the age

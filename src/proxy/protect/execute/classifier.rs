@@ -1,7 +1,8 @@
 //! Classifies the result of an upstream call, on another thread if its patterns need long matches.
 
-use std::sync::Arc;
+use std::{future::ready, sync::Arc};
 
+use futures_util::future::Either;
 use http::StatusCode;
 use oncegate_core::{
     idempotency::{
@@ -19,10 +20,10 @@ use oncegate_core::{
 use super::{Execution, upstream_result::UpstreamResult};
 use crate::{
     proxy::{
-        matching::{OUTCOME_MATCH_PERMITS, WORKER_BUDGET},
+        matching::Queue,
         request::{InboundHead, request_head},
     },
-    runtime::{blocking, shutdown::Phase},
+    runtime::shutdown::Phase,
 };
 
 pub(super) struct Classified {
@@ -33,6 +34,10 @@ pub(super) struct Classified {
 }
 
 impl Classified {
+    fn failed() -> Self {
+        Self::unknown(UnknownReason::InternalError)
+    }
+
     fn unknown(reason: UnknownReason) -> Self {
         Self {
             disposition: Disposition::Unknown {
@@ -46,82 +51,70 @@ impl Classified {
 }
 
 impl Execution {
-    /// Returns `None` if the matches are too long for a worker thread.
+    /// Only the end of `shutdown_grace` limits the wait for a thread, and leaves the outcome unknown
+    /// like that of any unfinished execution.
     pub(super) fn classify(
         &self,
         result: &UpstreamResult,
         needs_cause: bool,
-    ) -> Option<Classified> {
-        let content = self.content_for_conditions(result);
+    ) -> impl Future<Output = Classified> + use<> {
         let classifier = Classifier {
-            route: &self.route,
-            inbound: &self.inbound,
+            route: Arc::clone(&self.route),
+            inbound: Arc::clone(&self.inbound),
             needs_cause,
         };
 
-        classifier.classify(self.outcome(result, content.as_deref()), WORKER_BUDGET)
-    }
-
-    /// Does what [`classify`](Self::classify) could not. Only the end of `shutdown_grace` limits
-    /// the wait for a thread, and leaves the outcome unknown like that of any unfinished execution.
-    pub(super) fn classify_off_worker(
-        &self,
-        result: &UpstreamResult,
-        needs_cause: bool,
-    ) -> impl Future<Output = Classified> + use<> {
-        let (route, inbound) = (Arc::clone(&self.route), Arc::clone(&self.inbound));
+        // Only a body is matched against patterns, so other outcomes need no copy for a thread.
         let content = self.content_for_conditions(result);
-        let response = match self.outcome(result, None) {
+        let outcome = self.outcome(result, None);
+        let (
+            Some(content),
             Outcome::Responded {
                 status,
                 headers,
                 response,
                 ..
-            } => Some((status, headers.clone(), response)),
-            // These have nothing to match, so `classify` never fails for them.
-            Outcome::NotSent | Outcome::Lost(_) => None,
+            },
+        ) = (content, &outcome)
+        else {
+            let classified = classifier.classify(outcome, MatchBudget::Unlimited);
+            return Either::Left(ready(classified.unwrap_or_else(Classified::failed)));
         };
 
-        let classify = move || {
-            let (status, headers, response) = response?;
+        let (status, headers, response) = (*status, (*headers).clone(), response.clone());
+        let classify = move |budget| {
             let outcome = Outcome::Responded {
                 status,
                 headers: &headers,
-                content: content.as_deref(),
-                response,
+                content: Some(&content),
+                response: response.clone(),
             };
-            let classifier = Classifier {
-                route: &route,
-                inbound: &inbound,
-                needs_cause,
-            };
-            classifier.classify(outcome, MatchBudget::Unlimited)
+            classifier.classify(outcome, budget)
         };
 
         let shutdown = self.proxy.shutdown.clone();
-        async move {
+        Either::Right(Box::pin(async move {
             tokio::select! {
                 biased;
-                classified = blocking::run_limited(&OUTCOME_MATCH_PERMITS, classify) => {
-                    let classified = classified.ok().flatten();
-                    classified.unwrap_or(Classified::unknown(UnknownReason::InternalError))
+                classified = Queue::Outcomes.parse_and_match(0, classify) => {
+                    classified.unwrap_or_else(|_| Classified::failed())
                 }
                 () = shutdown.reached(Phase::GraceExpired) => {
                     Classified::unknown(UnknownReason::Shutdown)
                 }
             }
-        }
+        }))
     }
 }
 
-struct Classifier<'a> {
-    route: &'a Route,
-    inbound: &'a InboundHead,
+struct Classifier {
+    route: Arc<Route>,
+    inbound: Arc<InboundHead>,
     /// Whether to find [`Classified::release_cause`], which tests the conditions again.
     needs_cause: bool,
 }
 
-impl Classifier<'_> {
+impl Classifier {
     /// Returns `None` if the matches exceed `budget`.
     fn classify(&self, outcome: Outcome<'_>, budget: MatchBudget) -> Option<Classified> {
         let policy = &self.route.policy;
@@ -137,7 +130,7 @@ impl Classifier<'_> {
         };
 
         let classified = budget.run(|| {
-            let request = request_head(self.inbound);
+            let request = request_head(&self.inbound);
             let disposition = decide::on_outcome(policy, &request, self.inbound.transport, outcome);
 
             let to_explain =

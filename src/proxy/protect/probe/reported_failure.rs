@@ -16,7 +16,7 @@ use oncegate_core::{
     routes::Route,
 };
 
-use crate::proxy::{matching, reply::content_coding};
+use crate::proxy::{matching::Queue, reply::content_coding};
 
 /// Returns whether `record` is unknown after a response that may match `outcome.unknown_if`.
 pub(super) async fn may_be_in(record: &Record, route: &Arc<Route>) -> bool {
@@ -48,5 +48,5 @@ pub(super) async fn may_be_in(record: &Record, route: &Arc<Route>) -> bool {
         };
         route.policy.may_have_reported_failure(status, fields)
     };
-    matching::run_matcher(may_match).await.unwrap_or(true)
+    Queue::Worker.run(may_match).await.unwrap_or(true)
 }

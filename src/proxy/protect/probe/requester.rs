@@ -27,7 +27,7 @@ use crate::{
     failpoint::{self, Point},
     proxy::{
         body::{self, ResponseBuffer},
-        matching,
+        matching::Queue,
         passthrough::{self, Received},
         protect::auth_request,
         reply::{content_coding, cors},
@@ -369,7 +369,7 @@ impl Fetched {
             route.policy.check_probe_body(status, fields).err()
         };
 
-        let checked = matching::run_matcher(check).await;
+        let checked = Queue::Worker.run(check).await;
         checked.map_err(|_| Failure::inconclusive("oncegate is shutting down"))
     }
 

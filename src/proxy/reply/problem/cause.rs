@@ -200,6 +200,7 @@ pub(crate) fn overloaded(limit: Overload) -> Cause {
             Fault::TooManyNewKeys.because("`limits.new_keys_per_caller` is reached")
         }
         Overload::StoreSpace => Fault::StoreFilling.because("the store is nearly full"),
+        Overload::LongMatches => Cause::no_fault("the client left before a long match could start"),
         Overload::StaleClaims => {
             Fault::StoreSlow.because("too little of the lease was left to send the request")
         }

@@ -386,7 +386,7 @@ pub(super) fn overloaded(overload: Overload) -> &'static str {
         Overload::Executions => "Too many requests to this endpoint are in progress",
         Overload::NewKeys => "Too many new operations were started in a short time",
         Overload::StoreSpace => "The idempotency store is too full to accept this kind of request",
-        Overload::StaleClaims => {
+        Overload::StaleClaims | Overload::LongMatches => {
             "The proxy is overloaded and could not forward the request in time"
         }
     }

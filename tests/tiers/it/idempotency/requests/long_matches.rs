@@ -8,6 +8,7 @@ use crate::support::{
     admin::single_record,
     client::Req,
     http1::DEADLINE,
+    metrics::Scrape,
     probe::{by_method, lose_response, with_probe},
     proxy::{Proxy, ProxyBuilder},
     shadow::{send_and_count, shadow_stats},
@@ -216,4 +217,35 @@ fn long_match_delays_neither_other_payments_nor_the_end_of_a_shutdown() {
     let retry = proxy.send(&call("").key("long"));
     retry.assert_problem(409, "outcome-unknown", "unknown");
     assert_eq!(upstream.executions_total(), 2);
+}
+
+#[test]
+fn long_matches_delay_no_other_body_and_end_with_their_clients() {
+    const QUERIES: usize = 8;
+    let upstream = Upstream::payments();
+    let proxy = builder(&upstream, "when = ['json:/text~=PATTERN']")
+        .route("name = 'form'\npath = '/form'\nkey = { sources = ['request-hash'], window = '1h' }")
+        .start();
+    let form = Req::new("POST", "/form")
+        .auth("a")
+        .header("Content-Type", "application/x-www-form-urlencoded")
+        .body(format!("note={}", "x".repeat(20_000)));
+    proxy.send(&form).assert_executed(201);
+
+    let before = cpu_time_off_worker(&proxy);
+    let query = call(&"a".repeat(60_000)).key("k");
+    let clients = [(); QUERIES].map(|()| query.begin(proxy.address()));
+    proxy.wait_until("a match is running", || {
+        cpu_time_off_worker(&proxy) > before + Duration::from_millis(200)
+    });
+
+    // The repeat is answered before any of the queries, so it has not waited for them.
+    proxy.send(&form).assert_replayed(201);
+    assert_eq!(upstream.executions_total(), 1);
+
+    drop(clients);
+    proxy.wait_until("the waiting queries are dropped", || {
+        let dropped = r#"oncegate_limits_reached_total{limit="long_matches"}"#;
+        Scrape::fetch(&proxy).get(dropped) >= (QUERIES / 2) as f64
+    });
 }
