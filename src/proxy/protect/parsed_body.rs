@@ -9,6 +9,7 @@ use oncegate_core::{
         identity::{
             caller::{BodyCredentialError, BodyCredentials},
             echo::Echo,
+            fingerprint,
             stamp::Insertion,
         },
         policy::{BodyFormat, FingerprintRules},
@@ -20,6 +21,7 @@ use oncegate_core::{
 use crate::{
     proxy::request::{RequestContext, request_head},
     runtime::blocking,
+    telemetry::LogLimiter,
 };
 
 /// A complete request body, and the values that depend on it.
@@ -74,6 +76,10 @@ impl ParsedBody {
         let policy = &route.policy;
         let rules = &policy.fingerprint;
 
+        if key.is_request_hash() {
+            warn_if_oversize(route, &bytes);
+        }
+
         let fingerprint_with_body = (rules.body == BodyFormat::None).then(|| {
             let rules = FingerprintRules {
                 body: BodyFormat::Auto,
@@ -111,6 +117,22 @@ impl ParsedBody {
             probe_values: Some(ProbeValues::new(route, fields)).filter(ProbeValues::is_short),
             upload_time: Duration::ZERO,
         }
+    }
+}
+
+/// Warns of a webhook's body that is its own key, but too large to normalize. Other routes have
+/// refused such a body.
+fn warn_if_oversize(route: &Route, body: &[u8]) {
+    static WARNINGS: LogLimiter<60> = LogLimiter::new();
+
+    if let Some(size) = fingerprint::oversize(&route.policy.fingerprint, body)
+        && WARNINGS.allow()
+    {
+        tracing::warn!(
+            route = %route.name, %size,
+            "comparing a large webhook byte for byte, so a redelivery that differs in an ignored \
+             field runs again; make the sender's batches smaller (logged once per minute)"
+        );
     }
 }
 

@@ -111,7 +111,10 @@ pub(super) fn has_enforced_key(context: &RequestContext, admission: &Admission) 
         Admission::Passthrough(_) | Admission::Shadow(_) => false,
         Admission::Reject(_) | Admission::NeedsBody if !route.is_enforcing() => false,
         Admission::Reject(Rejection::KeyInvalid(error))
-            if !matches!(error, KeyError::Unreadable(_) | KeyError::NotNormalized) =>
+            if !matches!(
+                error,
+                KeyError::Unreadable(_) | KeyError::NotNormalized | KeyError::BodyTooLarge(_)
+            ) =>
         {
             true
         }

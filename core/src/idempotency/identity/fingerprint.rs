@@ -21,7 +21,10 @@ use http::{HeaderMap, HeaderName, Method, header};
 use self::body::HashedAs;
 pub(crate) use self::body::{MAX_DETECTED_JSON_BYTES, may_detect_json};
 pub(super) use self::content_type::ContentType;
-pub use self::{body::format_of, content_type::has_json_type};
+pub use self::{
+    body::{Oversize, format_of, oversize},
+    content_type::has_json_type,
+};
 use super::{
     digest::Digest,
     header_names::{Kind, Name, is_common, selects_operation},
@@ -101,7 +104,7 @@ impl Fingerprint {
     /// `rules.credentials`, which a route reads for its caller.
     pub(crate) fn fields(rules: &FingerprintRules, body: &[u8]) -> Vec<FieldSource> {
         let mut fields = Vec::from_iter(rules.echo.clone().map(FieldSource::Json));
-        if rules.body == BodyFormat::Xml && !body::is_too_large_to_normalize(rules, body) {
+        if rules.body == BodyFormat::Xml && oversize(rules, body).is_none() {
             fields.extend(xml::ignored_fields(&rules.ignore));
         }
         fields

@@ -10,6 +10,7 @@ use sfv::{
 };
 use uuid::{Uuid, Variant, fmt::Hyphenated};
 
+use super::fingerprint::Oversize;
 use crate::idempotency::{
     message::{
         ExtractError,
@@ -81,11 +82,11 @@ pub enum KeyError {
     Unreadable(ExtractError),
     /// The key would be a `request-hash`, but the body cannot be parsed as the setting
     /// `fingerprint.body` requires.
-    #[error(
-        "the request is identified by its content, but the body is compressed, malformed or too \
-         large"
-    )]
+    #[error("the request is identified by its content, but the body is compressed or malformed")]
     NotNormalized,
+    /// The key would be a `request-hash`, but the body is too large for `fingerprint.body`.
+    #[error("the request is identified by its content, but the body has {0}")]
+    BodyTooLarge(Oversize),
 }
 
 impl IdempotencyKey {

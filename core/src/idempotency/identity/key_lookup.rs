@@ -14,13 +14,13 @@
 
 use super::{
     caller::{BodyCredentialError, BodyCredentials, Caller, VerifiedIdentity},
-    fingerprint::Fingerprint,
+    fingerprint::{self, Fingerprint},
     key::{IdempotencyKey, KeyError},
 };
 use crate::idempotency::{
     InvalidRequest, Policy, Rejection, RequestHead,
-    message::{ExtractError, FieldSource, Fields, Message},
-    policy::{FingerprintRules, KeyRules, KeySource},
+    message::{ExtractError, FieldSource, Fields, Message, request::has_content_encoding},
+    policy::{KeyRules, KeySource},
 };
 
 /// The result of [`find_key`].
@@ -62,9 +62,7 @@ pub fn find_key<'r>(
             KeySource::Field(_) | KeySource::Combined(_) => reader.read_source(source)?,
             KeySource::RequestHash if has_no_caller(policy, head) => KeyLookup::NoCaller,
             KeySource::RequestHash => match body {
-                Some(body) => {
-                    KeyLookup::Found(hash_request(&policy.fingerprint, head, body)?, source)
-                }
+                Some(body) => KeyLookup::Found(hash_request(policy, head, body)?, source),
                 None => KeyLookup::NeedsBody,
             },
         };
@@ -122,14 +120,25 @@ fn has_no_caller(policy: &Policy, head: &RequestHead<'_>) -> bool {
 }
 
 fn hash_request(
-    rules: &FingerprintRules,
+    policy: &Policy,
     head: &RequestHead<'_>,
     body: &Fields<'_>,
 ) -> Result<IdempotencyKey, KeyError> {
-    let fingerprint =
-        Fingerprint::compute_normalized(rules, head, body).ok_or(KeyError::NotNormalized)?;
+    let rules = &policy.fingerprint;
+    if let Some(fingerprint) = Fingerprint::compute_normalized(rules, head, body) {
+        return Ok(IdempotencyKey::request_hash(&fingerprint.0));
+    }
 
-    Ok(IdempotencyKey::request_hash(&fingerprint.0))
+    let size = fingerprint::oversize(rules, body.message.body);
+    match size.filter(|_| !has_content_encoding(head.headers)) {
+        // A sender cannot make its batch smaller, so a refusal would lose every event in it.
+        Some(_) if policy.outcome.is_webhook() => {
+            let raw = Fingerprint::from_fields(rules, head, body);
+            Ok(IdempotencyKey::request_hash(&raw.0))
+        }
+        Some(size) => Err(KeyError::BodyTooLarge(size)),
+        None => Err(KeyError::NotNormalized),
+    }
 }
 
 /// Reads keys from the fields of one request, and remembers whether its body was understood.

@@ -159,6 +159,7 @@ fn key_invalid(error: KeyError) -> &'static str {
         KeyError::ControlCharacter => "the key has a control character",
         KeyError::Unreadable(_) => "a field of `key.sources` or `when` cannot be read",
         KeyError::NotNormalized => "the body cannot be normalized for `request-hash`",
+        KeyError::BodyTooLarge(_) => "the body is too large to normalize for `request-hash`",
     }
 }
 

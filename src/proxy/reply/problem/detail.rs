@@ -129,13 +129,17 @@ fn key_location(policy: &Policy) -> String {
 /// Describes a `key-invalid` that is about the request's content, and not about a client's key.
 /// Returns `None` for any other.
 pub(super) fn unreadable_request(policy: &Policy, error: KeyError) -> Option<String> {
-    let is_about_hash = error == KeyError::NotNormalized || policy.key.has_only_request_hash();
-    is_about_hash.then(|| {
-        format!(
-            "The request cannot be compared with earlier ones: {error}. Send an uncompressed body \
-             in the expected format."
-        )
-    })
+    let is_too_large = matches!(error, KeyError::BodyTooLarge(_));
+    let is_about_hash =
+        is_too_large || error == KeyError::NotNormalized || policy.key.has_only_request_hash();
+
+    let remedy = if is_too_large {
+        "Send a smaller body."
+    } else {
+        "Send an uncompressed body in the expected format."
+    };
+    is_about_hash
+        .then(|| format!("The request cannot be compared with earlier ones: {error}. {remedy}"))
 }
 
 pub(super) fn key_invalid(policy: &Policy, error: KeyError) -> String {

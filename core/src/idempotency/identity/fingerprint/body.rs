@@ -97,13 +97,11 @@ fn hash_normalized<'a>(
                 Cow::Owned(copy) => hash_json(digest, &copy, &rules.ignore).map(|_| None),
             }
         }
-        (BodyFormat::Xml, None | Some(FieldFormat::Xml))
-            if !is_too_large_to_normalize(rules, body) =>
-        {
+        (BodyFormat::Xml, None | Some(FieldFormat::Xml)) if oversize(rules, body).is_none() => {
             hash_xml(digest, fields, &rules.ignore, &omitted.ranges).map(|()| None)
         }
         (BodyFormat::Form, None | Some(FieldFormat::Form))
-            if content_type.may_be_form() && !is_too_large_to_normalize(rules, body) =>
+            if content_type.may_be_form() && oversize(rules, body).is_none() =>
         {
             hash_form(digest, &reduced(MAX_NORMALIZED_BYTES)?, &rules.ignore).map(|()| None)
         }
@@ -234,16 +232,29 @@ pub(crate) fn may_detect_json(rules: &FingerprintRules, headers: &HeaderMap) -> 
     rules.body == BodyFormat::Auto && rules.detects_json && has_json_type(headers)
 }
 
-/// Returns whether `rules` select `json`, `xml` or `form`, but `body` is hashed raw because of
-/// its size. The size is limited because sorting members or fields takes many times the memory of
-/// the body, and `limits.body_memory` does not count that memory.
-pub(super) fn is_too_large_to_normalize(rules: &FingerprintRules, body: &[u8]) -> bool {
+/// The size of a body that is too large to normalize.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, derive_more::Display)]
+pub enum Oversize {
+    /// The body has this many bytes.
+    #[display("{_0} bytes, and the limit is {MAX_NORMALIZED_BYTES}")]
+    Bytes(usize),
+    /// The form has this many fields.
+    #[display("{_0} fields, and the limit is {MAX_FORM_FIELDS}")]
+    Fields(usize),
+}
+
+/// Returns the size of `body` if `rules` select `json`, `xml` or `form`, but it is hashed raw because
+/// of that size. The size is limited because sorting members or fields takes many times the memory
+/// of the body, and `limits.body_memory` does not count that memory.
+pub fn oversize(rules: &FingerprintRules, body: &[u8]) -> Option<Oversize> {
+    let bytes = (body.len() > MAX_NORMALIZED_BYTES).then_some(Oversize::Bytes(body.len()));
+
     match rules.body {
-        BodyFormat::Json | BodyFormat::Xml => body.len() > MAX_NORMALIZED_BYTES,
-        BodyFormat::Form => {
-            let count_fields = || memchr::memchr_iter(b'&', body).count() + 1;
-            body.len() > MAX_NORMALIZED_BYTES || count_fields() > MAX_FORM_FIELDS
-        }
-        BodyFormat::Auto | BodyFormat::Raw | BodyFormat::Multipart | BodyFormat::None => false,
+        BodyFormat::Json | BodyFormat::Xml => bytes,
+        BodyFormat::Form => bytes.or_else(|| {
+            let fields = memchr::memchr_iter(b'&', body).count() + 1;
+            (fields > MAX_FORM_FIELDS).then_some(Oversize::Fields(fields))
+        }),
+        BodyFormat::Auto | BodyFormat::Raw | BodyFormat::Multipart | BodyFormat::None => None,
     }
 }

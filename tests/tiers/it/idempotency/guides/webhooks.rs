@@ -1102,6 +1102,37 @@ fn redelivered_array_runs_once_although_each_event_has_a_new_flag() {
     assert_eq!(proxy.log_count("`*`"), 0);
 }
 
+#[test]
+fn array_that_is_too_large_to_normalize_is_compared_byte_for_byte() {
+    let upstream = Upstream::payments();
+    let printed = |prefix| printed_for_sender("Sends an array", prefix);
+    let route = other_recipe_with_id(&printed("json:/events"));
+    let route = format!("{route}\n{}", printed("fingerprint ="));
+    let delivery = |attempt: u8| {
+        let event = json!({ "id": "A", "delivery": attempt, "text": "x".repeat(1000) });
+        let body = json!({ "events": vec![event; 1100] });
+        Req::post("/webhooks/other").body(body.to_string())
+    };
+
+    let proxy = Proxy::builder(&upstream).route(&route).start();
+    proxy.send(&delivery(1)).assert_executed(201);
+    proxy.send(&delivery(1)).assert_replayed(201);
+    proxy.send(&delivery(2)).assert_executed(201);
+    proxy.wait_log_text("byte for byte");
+
+    let compressed = delivery(1).header("Content-Encoding", "gzip");
+    assert_eq!(proxy.send(&compressed).status, 400);
+
+    let not_a_webhook = route.replace(r#"outcome = "webhook""#, "");
+    let proxy = Proxy::builder(&upstream).route(&not_a_webhook).start();
+    let refusal = proxy.send(&delivery(1));
+    refusal.assert_problem(400, "key-invalid", "not-executed");
+    let detail = "1137412 bytes, and the limit is 1048576";
+    assert!(refusal.text().contains(detail), "{}", refusal.text());
+
+    assert_eq!(upstream.executions_total(), 2);
+}
+
 /// Returns `other-webhooks` with `settings` in place of its `when` and `reference`.
 fn other_recipe_with(settings: &str) -> String {
     let route = recipe("other");
