@@ -1,23 +1,20 @@
 //! The queue of formatted log lines, and the thread that writes them.
 //!
-//! `tracing-appender` provides the queue and the thread, which passes each line to [`Output`]. At
-//! exit, [`FlushGuard`] queues an empty line as a *flush request*. Once that reaches `Output`, all
-//! earlier lines have too, so it flushes and acknowledges the request.
-//!
 //! Both ends count their lines, so a [`Receipt`] can tell when its line has been written.
 
 use std::{
     io::{self, BufWriter, Write},
+    iter,
     sync::{
-        Arc, OnceLock,
+        Arc,
         atomic::{AtomicUsize, Ordering::SeqCst},
-        mpsc,
+        mpsc::{self, Receiver, SyncSender},
     },
-    time::Duration,
+    thread::{self, Thread},
+    time::{Duration, Instant},
 };
 
 use tokio::{sync::watch, time::timeout};
-use tracing_appender::non_blocking::{ErrorCounter, NonBlocking, NonBlockingBuilder};
 use tracing_subscriber::fmt::MakeWriter;
 
 /// The maximum number of queued lines: a few megabytes, or several seconds of heavy traffic.
@@ -27,93 +24,107 @@ const QUEUE_CAPACITY: usize = 8192;
 /// process.
 const BATCH_BYTES: usize = 4096;
 
+/// How long the writer lets lines collect after each pass over the queue. Otherwise each line would
+/// cost one system call to wake it, and another to be written.
+const PAUSE: Duration = Duration::from_millis(5);
+
 /// How long a [`Receipt`] waits for its line.
 const MAX_WAIT: Duration = Duration::from_secs(1);
 
 /// Returns a queue whose lines a new thread writes to `out`.
 pub(super) fn start_writer(out: impl Write + Send + 'static) -> (Queue, FlushGuard) {
+    let (lines, receiver) = mpsc::sync_channel(QUEUE_CAPACITY);
     let (publish, progress) = watch::channel(Progress::default());
-    let (acknowledge, flushed) = mpsc::channel();
-    let dropped = Arc::new(OnceLock::new());
+    let counts = Arc::<Counts>::default();
+
     let output = Output {
         out: BufWriter::with_capacity(BATCH_BYTES, out),
-        acknowledge,
-        dropped: Arc::clone(&dropped),
+        counts: Arc::clone(&counts),
         reported: 0,
         is_failing: false,
         failed_lines: 0,
         lines_received: 0,
         progress: publish,
     };
+    let writer = thread::Builder::new()
+        .name("log".to_owned())
+        .spawn(move || output.run(&receiver))
+        .expect("a new process can start a thread");
 
-    let (queue, worker_guard) = NonBlockingBuilder::default()
-        .buffered_lines_limit(QUEUE_CAPACITY)
-        .thread_name("log")
-        .finish(output);
-    dropped.get_or_init(|| queue.error_counter());
-
-    // The library's own guard must never be dropped. If the queue is full, its destructor prints to
-    // stdout. With `2>&1`, stdout is the same stalled pipe, so that would block the exit
-    // indefinitely. `FlushGuard` does the final flush instead.
-    std::mem::forget(worker_guard);
-
-    let flush_guard = FlushGuard {
-        queue: queue.clone(),
-        flushed,
-    };
     let queue = Queue {
-        lines: queue,
-        offered: Arc::default(),
-        overdue: Arc::default(),
+        lines,
+        writer: writer.thread().clone(),
+        counts,
         progress,
     };
-    (queue, flush_guard)
+    (queue.clone(), FlushGuard(queue))
 }
 
 /// The logger's end of the queue.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub(super) struct Queue {
-    lines: NonBlocking,
-    /// The number of lines that were queued or dropped.
-    offered: Arc<AtomicUsize>,
-    /// The position of the last line that took longer than [`MAX_WAIT`]. The log counts as stalled
-    /// until that line is written.
-    overdue: Arc<AtomicUsize>,
+    lines: SyncSender<Vec<u8>>,
+    writer: Thread,
+    counts: Arc<Counts>,
     progress: watch::Receiver<Progress>,
 }
 
+#[derive(Debug, Default)]
+struct Counts {
+    /// The number of lines that were queued or dropped.
+    offered: AtomicUsize,
+    dropped: AtomicUsize,
+    /// The position of the last line that took longer than [`MAX_WAIT`]. The log counts as stalled
+    /// until that line is written.
+    overdue: AtomicUsize,
+}
+
 impl Queue {
-    /// Returns a receipt for the line that `log` adds to this queue.
+    /// Returns a receipt for the line that `log` adds to this queue, and ends the writer's pause.
     pub(super) fn track(&self, log: impl FnOnce()) -> Receipt {
         let dropped = self.dropped_lines();
         let failures = self.progress.borrow().failures;
         log();
+        self.writer.unpark();
 
         Receipt {
             queue: self.clone(),
-            position: self.offered.load(SeqCst).saturating_sub(dropped),
+            position: self.counts.offered.load(SeqCst).saturating_sub(dropped),
             may_be_dropped: self.dropped_lines() != dropped,
             failures,
         }
     }
 
     fn dropped_lines(&self) -> usize {
-        self.lines.error_counter().dropped_lines()
+        self.counts.dropped.load(SeqCst)
     }
 }
 
-impl MakeWriter<'_> for Queue {
-    type Writer = NonBlocking;
+impl<'a> MakeWriter<'a> for Queue {
+    type Writer = &'a Self;
 
-    /// The logger makes a writer for each line.
-    fn make_writer(&self) -> NonBlocking {
-        self.offered.fetch_add(1, SeqCst);
-        self.lines.clone()
+    fn make_writer(&'a self) -> &'a Self {
+        self
+    }
+}
+
+/// The logger writes each line with one call.
+impl Write for &Queue {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        self.counts.offered.fetch_add(1, SeqCst);
+        if self.lines.try_send(line.to_vec()).is_err() {
+            self.counts.dropped.fetch_add(1, SeqCst);
+        }
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 
 /// What the writer thread has done so far.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy, Debug, Default)]
 struct Progress {
     /// The position of the last line that was written, counted from 1.
     written: usize,
@@ -135,9 +146,7 @@ impl Receipt {
     /// Returns whether the line is known to be written. Waits up to [`MAX_WAIT`], unless the log is
     /// stalled already.
     pub(super) async fn wait_until_written(mut self) -> bool {
-        let Queue {
-            overdue, progress, ..
-        } = &mut self.queue;
+        let (overdue, progress) = (&self.queue.counts.overdue, &mut self.queue.progress);
 
         let is_stalled = progress.borrow().written < overdue.load(SeqCst);
         if is_stalled || self.may_be_dropped {
@@ -160,38 +169,24 @@ impl Receipt {
 /// exits.
 #[derive(Debug)]
 #[must_use]
-pub struct FlushGuard {
-    queue: NonBlocking,
-    flushed: mpsc::Receiver<()>,
-}
+pub struct FlushGuard(Queue);
 
 impl Drop for FlushGuard {
     fn drop(&mut self) {
-        const ATTEMPTS: u32 = 5;
-        const WAIT_PER_ATTEMPT: Duration = Duration::from_millis(50);
+        let deadline = Instant::now() + Duration::from_millis(250);
+        let last = self.0.track(|| ()).position;
 
-        // An empty line requests a flush. It is repeated because a full queue drops it.
-        for _ in 0..ATTEMPTS {
-            let _ = self.queue.write(&[]);
-
-            let acknowledgement = self.flushed.recv_timeout(WAIT_PER_ATTEMPT);
-            if acknowledgement.is_ok() {
-                return;
-            }
+        while self.0.progress.borrow().written < last && Instant::now() < deadline {
+            thread::sleep(Duration::from_millis(1));
         }
     }
 }
 
-/// The writer thread's destination, which also reports lost lines. The thread calls `write_all` for
-/// each line and `flush` whenever the queue is empty, and ignores errors.
+/// The writer thread's end of the queue, which also reports lost lines.
 struct Output<W: Write> {
     /// After a failure, it keeps what it has not written. Only the lines that do not fit are lost.
     out: BufWriter<W>,
-    /// Tells [`FlushGuard`] that the flush it requested with an empty line is done.
-    acknowledge: mpsc::Sender<()>,
-    /// The queue's count of dropped lines. It is set later, because the queue is built from this
-    /// `Output`.
-    dropped: Arc<OnceLock<ErrorCounter>>,
+    counts: Arc<Counts>,
     /// Whether the last write to `out` has failed.
     is_failing: bool,
     /// The number of lines that were lost because `out` has failed.
@@ -203,8 +198,30 @@ struct Output<W: Write> {
 }
 
 impl<W: Write> Output<W> {
+    fn run(mut self, lines: &Receiver<Vec<u8>>) {
+        while let Ok(first) = lines.recv() {
+            // Under sustained overload the queue is never empty, but losses must still be reported.
+            for line in iter::once(first)
+                .chain(lines.try_iter())
+                .take(QUEUE_CAPACITY)
+            {
+                let result = self.add_line(&line);
+                self.lines_received += 1;
+                self.failed_lines += usize::from(result.is_err());
+            }
+
+            // While writes fail, a warning would be lost too, and cause the next one.
+            if !self.is_failing || self.write_batch().is_ok() {
+                // The warning comes first, because the queue can fill up while a write blocks.
+                self.report_lost_lines();
+                let _ = self.write_batch();
+            }
+
+            thread::park_timeout(PAUSE);
+        }
+    }
+
     fn add_line(&mut self, line: &[u8]) -> io::Result<()> {
-        // Under sustained overload the queue is never empty, so the thread never calls `flush`.
         if self.out.buffer().len() + line.len() > BATCH_BYTES {
             self.write_batch()?;
         }
@@ -229,8 +246,7 @@ impl<W: Write> Output<W> {
     }
 
     fn report_lost_lines(&mut self) {
-        let dropped = self.dropped.get().map_or(0, ErrorCounter::dropped_lines);
-        let total = dropped + self.failed_lines;
+        let total = self.counts.dropped.load(SeqCst) + self.failed_lines;
         let lost = total - self.reported;
         self.reported = total;
 
@@ -243,42 +259,6 @@ impl<W: Write> Output<W> {
                 "log lines were dropped: standard error is read too slowly, or was not writable"
             );
         }
-    }
-}
-
-impl<W: Write> Write for Output<W> {
-    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        self.write_all(line)?;
-        Ok(line.len())
-    }
-
-    fn write_all(&mut self, line: &[u8]) -> io::Result<()> {
-        if line.is_empty() {
-            let flushed = self.write_batch();
-            let _ = self.acknowledge.send(());
-            return flushed;
-        }
-
-        let result = self.add_line(line);
-        self.lines_received += 1;
-        result.inspect_err(|_| self.failed_lines += 1)?;
-
-        // This reports the losses of a sustained overload.
-        if self.lines_received.is_multiple_of(QUEUE_CAPACITY) {
-            self.flush()?;
-        }
-        Ok(())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        // While writes fail, a warning would be lost too, and cause the next one.
-        if self.is_failing {
-            self.write_batch()?;
-        }
-
-        // The warning comes first, because the queue can fill up while a write blocks.
-        self.report_lost_lines();
-        self.write_batch()
     }
 }
 
@@ -329,8 +309,8 @@ mod tests {
         }
         assert!(!queue.track(log).wait_until_written().await);
 
-        std::thread::spawn(move || io::copy(&mut reader, &mut io::sink()));
-        let queued = queue.offered.load(SeqCst) - queue.dropped_lines();
+        thread::spawn(move || io::copy(&mut reader, &mut io::sink()));
+        let queued = queue.counts.offered.load(SeqCst) - queue.dropped_lines();
         let mut progress = queue.progress.clone();
         progress
             .wait_for(|now| now.written == queued)
