@@ -57,12 +57,11 @@ pub use self::{
 use crate::{
     admin, file_error, jwt, proxy, store,
     telemetry::{log, otlp, unsafe_text::is_unsafe},
+    text_file::Text,
     upstream,
 };
 
 /// Some editors start a UTF-8 file with this character, which is not part of the TOML.
-const BYTE_ORDER_MARK: char = '\u{FEFF}';
-
 /// A valid configuration and its warnings.
 #[derive(Clone, Debug)]
 pub struct LoadedConfig {
@@ -125,17 +124,17 @@ impl ConfigSource {
     /// # Errors
     /// Returns all errors and warnings if the file is unreadable or the configuration is invalid.
     pub fn load(&self) -> Result<LoadedConfig, Diagnostics> {
-        let bytes = self.read()?;
-        match std::str::from_utf8(&bytes) {
-            Ok(text) => self.load_text(text),
-            Err(error) => Err(self.encoding_error(&bytes, error.valid_up_to())),
+        let text = self.read()?;
+        if text.is_malformed {
+            return Err(self.encoding_error(&text.content));
         }
+        self.load_text(&text.content)
     }
 
     /// Returns the content of the file, which is empty if there is none.
-    fn read(&self) -> Result<Vec<u8>, Diagnostics> {
+    fn read(&self) -> Result<Text, Diagnostics> {
         let Some(path) = &self.file else {
-            return Ok(Vec::new());
+            return Ok(Text::default());
         };
 
         if path.is_dir() {
@@ -147,11 +146,12 @@ impl ConfigSource {
             return Err(self.file_error(message, hint));
         }
 
-        std::fs::read(path).map_err(|error| {
+        let bytes = std::fs::read(path).map_err(|error| {
             let message = format!("cannot read the file: {}", file_error::describe(&error));
             let hint = "check the path and permissions".to_owned();
             self.file_error(&message, Some(hint))
-        })
+        })?;
+        Ok(Text::decode(&bytes))
     }
 
     fn file_error(&self, message: &str, hint: Option<String>) -> Diagnostics {
@@ -160,15 +160,17 @@ impl ConfigSource {
         Diagnostics(vec![error])
     }
 
-    fn encoding_error(&self, bytes: &[u8], offset: usize) -> Diagnostics {
-        // The diagnostic quotes `text`, which has a replacement character for the invalid bytes.
-        let text = String::from_utf8_lossy(bytes);
-        let source = Arc::new(Source::new(self.name(), &text));
-        let span = offset..offset + char::REPLACEMENT_CHARACTER.len_utf8();
+    /// `text` has a replacement character for each malformed sequence.
+    fn encoding_error(&self, text: &str) -> Diagnostics {
+        let source = Arc::new(Source::new(self.name(), text));
+        let span = text
+            .match_indices(char::REPLACEMENT_CHARACTER)
+            .map(|(start, character)| start..start + character.len())
+            .next();
 
         let message = "the file is not UTF-8";
         let hint = "save the file as UTF-8".to_owned();
-        let error = Diagnostic::new(&source, Severity::Error, Some(span), message, Some(hint));
+        let error = Diagnostic::new(&source, Severity::Error, span, message, Some(hint));
         Diagnostics(vec![error])
     }
 
@@ -250,7 +252,6 @@ fn parse_with_layers(
 }
 
 fn parse_tree<'i>(text: &'i str, name: &str, layers: &ConfigSource) -> ParsedTree<'i> {
-    let text = without_byte_order_mark(text);
     let mut sink = Sink::new(Source::new(name, text));
     let (mut table, syntax_errors) = DeTable::parse_recoverable(text);
 
@@ -266,10 +267,6 @@ fn parse_tree<'i>(text: &'i str, name: &str, layers: &ConfigSource) -> ParsedTre
         syntax_errors,
         sink,
     }
-}
-
-fn without_byte_order_mark(text: &str) -> &str {
-    text.trim_prefix(BYTE_ORDER_MARK)
 }
 
 /// Expands, checks and deserializes the tree. Returns `None` after an error that leaves no usable
@@ -303,13 +300,8 @@ fn report_syntax_errors(errors: &[toml::de::Error], text: &str, name: &str, sink
         }
     }
 
-    // The parser's spans do not count a byte order mark.
-    let parsed_text = without_byte_order_mark(text);
     for error in errors {
-        if let Some(character) = error
-            .span()
-            .and_then(|span| invisible_at(parsed_text, span))
-        {
+        if let Some(character) = error.span().and_then(|span| invisible_at(text, span)) {
             let message = format!(
                 "invalid TOML: U+{:04X} is a no-break space or another invisible character",
                 u32::from(character)
@@ -321,7 +313,7 @@ fn report_syntax_errors(errors: &[toml::de::Error], text: &str, name: &str, sink
 
         // The parser appends this unhelpful suffix to errors about extra input.
         let message = error.message().trim_suffix(", expected nothing");
-        let marked_text = error.span().and_then(|span| parsed_text.get(span));
+        let marked_text = error.span().and_then(|span| text.get(span));
 
         let diagnostic = sink.error(error.span(), format!("invalid TOML: {message}"));
         if let Some(hint) = syntax_error_hint(message, marked_text) {

@@ -46,6 +46,7 @@ mod server;
 mod store;
 mod sys;
 mod telemetry;
+mod text_file;
 mod tls;
 mod upstream;
 

@@ -6,7 +6,7 @@
 
 use std::{
     fs::{self, File, Metadata},
-    io::{self, Write},
+    io::{self, Read, Write},
     os::unix::fs::MetadataExt,
     path::PathBuf,
 };
@@ -18,6 +18,7 @@ use rustix::{
 use tempfile::NamedTempFile;
 
 use super::auth::generate_token;
+use crate::text_file::Text;
 
 const ROOT: u32 = 0;
 
@@ -68,13 +69,16 @@ impl TokenFile {
     /// # Errors
     /// Fails if the file cannot be read, is not trusted or does not contain a token.
     pub(crate) fn read(&self) -> Result<String, TokenFileError> {
-        let file = if self.is_default {
+        let mut file = if self.is_default {
             self.open_if_trusted()?
         } else {
             File::open(&self.path)?
         };
 
-        let text = io::read_to_string(file)?;
+        let mut bytes = Vec::new();
+        file.read_to_end(&mut bytes)?;
+
+        let text = Text::decode(&bytes).exact()?;
         let token = text.trim();
         if token.is_empty() {
             return Err(TokenFileError::Blank);

@@ -12,7 +12,7 @@ use oncegate_core::idempotency::{
 };
 
 use super::{error::CliError, input};
-use crate::{app::ListenAddress, config::Settings, tls};
+use crate::{app::ListenAddress, config::Settings, text_file, tls};
 
 /// What the command line says about a request.
 pub(super) struct Arguments<'a> {
@@ -139,7 +139,7 @@ fn parse_header(line: &str) -> Option<(HeaderName, HeaderValue)> {
 fn read_certificate_name(file: &Path) -> Result<ClientCertificate, CliError> {
     let with_context =
         |reason: String| CliError::failed(format!("--client-cert {}: {reason}", file.display()));
-    let pem = std::fs::read(file).map_err(|error| with_context(error.to_string()))?;
+    let pem = text_file::read_keys(file).map_err(|error| with_context(error.to_string()))?;
     tls::identity(&pem).map_err(with_context)
 }
 

@@ -11,8 +11,8 @@ use toml::{
 };
 
 use super::{
-    BYTE_ORDER_MARK, ConfigSource, Diagnostic, ParsedTree, de, deserialize, interpolate::Context,
-    parse_tree, validate,
+    ConfigSource, Diagnostic, ParsedTree, de, deserialize, interpolate::Context, parse_tree,
+    validate,
 };
 use crate::admin;
 
@@ -22,14 +22,13 @@ impl ConfigSource {
     /// Also returns the errors for those keys, which then have their defaults, and a warning if the
     /// file is not valid TOML.
     pub(crate) fn load_admin(&self, keys: &[&str]) -> (admin::Settings, Vec<Diagnostic>) {
-        let (bytes, read_errors) = match self.read() {
-            Ok(bytes) => (bytes, Vec::new()),
-            Err(errors) => (Vec::new(), errors.0),
+        let (mut text, read_errors) = match self.read() {
+            Ok(text) => (text.content, Vec::new()),
+            Err(errors) => (String::new(), errors.0),
         };
-        let mut text = String::from_utf8_lossy(&bytes);
-        let has_syntax_error = DeTable::parse(text.trim_start_matches(BYTE_ORDER_MARK)).is_err();
+        let has_syntax_error = DeTable::parse(&text).is_err();
         if has_syntax_error {
-            text = admin_lines(&text).into();
+            text = admin_lines(&text);
         }
 
         // One warning below stands for all syntax errors.

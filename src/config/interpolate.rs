@@ -19,7 +19,7 @@ use super::{
     sink::Sink,
     value::{ParseError, Span},
 };
-use crate::file_error;
+use crate::{file_error, text_file::Text};
 
 /// Size limit for `${file:PATH}`, which is intended for secrets.
 const MAX_FILE_BYTES: u64 = 64 * 1024;
@@ -45,6 +45,10 @@ pub(super) fn interpolate(
         DeValue::String(text) if text.contains("${") => match expand(text, context) {
             Ok(expanded) => {
                 *text = expanded.whole.expanded.clone().into();
+                for reference in &expanded.references {
+                    warn_of_whitespace(reference, &span, sink);
+                }
+
                 // Later diagnostics show the reference instead of the value, which may be a secret.
                 if let Some(reference) = expanded.references.first() {
                     sink.expanded
@@ -70,6 +74,22 @@ pub(super) fn interpolate(
         | DeValue::Boolean(_)
         | DeValue::Datetime(_) => {}
     }
+}
+
+/// Warns of whitespace that the configuration file does not show, such as a blank line after a
+/// secret. It is not trimmed, because the API may use the same bytes.
+fn warn_of_whitespace(reference: &Expansion, span: &Span, sink: &mut Sink) {
+    let Expansion { written, expanded } = reference;
+
+    // A text of several lines, such as PEM or a page, is not compared with anything.
+    let trimmed = expanded.trim();
+    if trimmed == expanded || trimmed.contains('\n') {
+        return;
+    }
+
+    let message = format!("the value of `{written}` starts or ends with whitespace");
+    let hint = "a space or a blank line is part of the value; remove it unless it is meant to be";
+    sink.warning(Some(span.clone()), message).hint(hint);
 }
 
 fn reject_string(span: Span, failure: FailedReference, sink: &mut Sink) {
@@ -301,7 +321,9 @@ fn read_small_text(path: &Path) -> Result<String, String> {
         return Err(format!("it is larger than {} KiB", MAX_FILE_BYTES / 1024));
     }
 
-    String::from_utf8(content).map_err(|_| "it is not UTF-8".to_owned())
+    Text::decode(&content)
+        .exact()
+        .map_err(|error| error.to_string())
 }
 
 #[cfg(test)]
@@ -423,7 +445,7 @@ mod tests {
     #[test]
     fn rejects_missing_large_and_binary_files() {
         let dir = tempfile::tempdir().unwrap();
-        std::fs::write(dir.path().join("bytes"), b"\xff\xfe").unwrap();
+        std::fs::write(dir.path().join("bytes"), b"\xff\x00").unwrap();
         // This is one byte more than `MAX_FILE_BYTES`.
         std::fs::write(dir.path().join("large"), vec![b'a'; 65_537]).unwrap();
         let dir_prefix = format!("{}/", dir.path().display());

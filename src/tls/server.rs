@@ -17,7 +17,7 @@ use super::{
     certificate::{self, Validity},
     credentials_error, provider, roots,
 };
-use crate::file_error;
+use crate::{file_error, text_file};
 
 /// Whether clients must present a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString, strum::VariantNames)]
@@ -56,7 +56,7 @@ impl Pem {
             return Ok(self.clone());
         };
 
-        let bytes = std::fs::read(file).map_err(|error| ReloadError {
+        let bytes = text_file::read_keys(file).map_err(|error| ReloadError {
             file: file.clone(),
             reason: format!("cannot read the file: {}", file_error::describe(&error)),
         })?;

@@ -13,6 +13,7 @@ use super::request::ExplainRequest;
 use crate::{
     cli::derive_id::Identity,
     jwt::{self, JwksSource, KeySet, Trust},
+    text_file,
 };
 
 /// The steps that have led to an [`Outcome`]. One that was not reached is `None`.
@@ -115,7 +116,7 @@ impl<'a> Decision<'a> {
         let (claims, is_verified) = match &settings.trust {
             Trust::Secret(secret) => (secret.verify(token, &settings.rules), true),
             Trust::Jwks(JwksSource::File(path)) => {
-                let text = std::fs::read(path).map_err(|_| NO_KEYS)?;
+                let text = text_file::read_keys(path).map_err(|_| NO_KEYS)?;
                 let keys = KeySet::parse(&text).map_err(|_| NO_KEYS)?;
                 (jwt::verify(token, &keys, &settings.rules), true)
             }

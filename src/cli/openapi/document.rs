@@ -7,7 +7,7 @@ use regex::Regex;
 use serde_json::Value;
 
 use super::yaml::{self, text};
-use crate::{app::unsafe_text::printable, cli::input};
+use crate::{app::unsafe_text::printable, cli::input, text_file::Text};
 
 /// An OpenAPI document with a supported version. Its errors and notes start with the document's
 /// name.
@@ -166,15 +166,14 @@ impl Document {
     /// document.
     pub(super) fn read(file: &Path) -> Result<Self, String> {
         let name = file.display().to_string();
-        let bytes = input::read(file).map_err(|error| format!("cannot read {name}: {error}"))?;
-        let source = str::from_utf8(&bytes)
-            .map_err(|_| format!("cannot read {name}: the content is not UTF-8"))?;
-        Self::parse(&name, source)
+        let source = input::read(file)
+            .and_then(|bytes| Text::decode(&bytes).exact())
+            .map_err(|error| format!("cannot read {name}: {error}"))?;
+        Self::parse(&name, &source)
     }
 
     /// Parses `source`. `name` is the file name to show in messages.
     pub(super) fn parse(name: &str, source: &str) -> Result<Self, String> {
-        let source = source.trim_prefix('\u{FEFF}');
         let root = yaml::parse(source).map_err(|error| printable(&format!("{name}:{error}")))?;
         let document = Self {
             name: name.to_owned(),

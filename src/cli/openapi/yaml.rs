@@ -50,8 +50,23 @@ pub(super) fn parse(source: &str) -> Result<Value, String> {
     for parsed in Parser::new_from_str(source) {
         let (event, span) = parsed.map_err(|error| {
             let message = format!("invalid YAML or JSON: {}", error.info());
-            with_position(error.marker(), &message)
+            mistake_near(source, error.marker().line())
+                .unwrap_or_else(|| with_position(error.marker(), &message))
         })?;
+
+        // Some of these mistakes are valid YAML, and would silently move or rename a member.
+        if let Event::Scalar {
+            value,
+            style: ScalarStyle::Plain { .. },
+            ..
+        } = &event
+            && builder.expects_key()
+            && value.contains(char::is_whitespace)
+            && let Some(mistake) = mistake_in(value)
+        {
+            return Err(with_position(&span.start, mistake));
+        }
+
         builder
             .add_event(event)
             .map_err(|message| with_position(&span.start, &message))?;
@@ -61,6 +76,34 @@ pub(super) fn parse(source: &str) -> Result<Value, String> {
         return Err("1:1: the file must contain exactly one document".to_owned());
     };
     Ok(root)
+}
+
+/// Describes a mistake for which the parser gives a misleading error in the line `number`. It takes
+/// such a mistake for the start of a string, so the error can also follow in a later line.
+fn mistake_near(source: &str, number: usize) -> Option<String> {
+    let lines = (1..=number).zip(source.lines());
+    let lines = Vec::from_iter(lines.filter(|(_, line)| !line.trim_ascii().is_empty()));
+
+    let mut suspects = lines.first().into_iter().chain(lines.iter().rev().take(2));
+    suspects.find_map(|(number, line)| Some(format!("{number}:1: {}", mistake_in(line)?)))
+}
+
+/// Returns what is wrong with `text`, which is a line or an unquoted key.
+fn mistake_in(text: &str) -> Option<&'static str> {
+    // A path such as `/*` has no whitespace after it.
+    static COMMENT: LazyLock<Regex> =
+        LazyLock::new(|| Regex::new(r"^\s*(//|/\*\**(\s|$))").expect("the pattern is valid"));
+    static NO_BREAK_SPACE: LazyLock<Regex> = LazyLock::new(|| {
+        Regex::new(r#"^([ -]*|[^\s:]*:| +[^\s:]+: *)\xA0"#).expect("the pattern is valid")
+    });
+
+    if COMMENT.is_match(text) {
+        Some("JSON and YAML have no comments that start with `//` or `/*`; remove this one")
+    } else if NO_BREAK_SPACE.is_match(text) {
+        Some("this line has a no-break space (U+00A0); replace it with an ordinary space")
+    } else {
+        None
+    }
 }
 
 fn with_position(marker: &Marker, message: &str) -> String {
@@ -80,6 +123,7 @@ struct Builder {
 
 #[derive(Default)]
 struct OpenCollection {
+    is_mapping: bool,
     anchor: usize,
     /// The items of a sequence, or the alternating keys and values of a mapping.
     children: Vec<Value>,
@@ -89,6 +133,8 @@ impl Builder {
     fn add_event(&mut self, event: Event<'_>) -> Result<(), String> {
         const UNSUPPORTED_TAG: &str =
             "YAML tags other than `!!str` are not supported; remove this one";
+
+        let is_mapping = matches!(event, Event::MappingStart { .. });
 
         #[expect(
             clippy::wildcard_enum_match_arm,
@@ -125,6 +171,7 @@ impl Builder {
                     return Err(UNSUPPORTED_TAG.to_owned());
                 }
                 self.open.push(OpenCollection {
+                    is_mapping,
                     anchor: anchor_id,
                     children: Vec::new(),
                 });
@@ -144,6 +191,11 @@ impl Builder {
             _ => {}
         }
         Ok(())
+    }
+
+    fn expects_key(&self) -> bool {
+        let innermost = self.open.last();
+        innermost.is_some_and(|open| open.is_mapping && open.children.len().is_multiple_of(2))
     }
 
     /// Adds a finished value to the innermost open collection, or else as a document.

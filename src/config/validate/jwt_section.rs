@@ -17,7 +17,7 @@ use crate::{
     },
     file_error,
     jwt::{self, KeySet, Trust},
-    tls,
+    text_file, tls,
 };
 
 /// Builds the JWT settings. Returns `None` if no `scope` has a `jwt:` entry, or after reporting an
@@ -80,7 +80,7 @@ fn file_source(path: PathBuf) -> Result<jwt::JwksSource, String> {
     let unusable =
         |reason: String| format!("`jwt.jwks` ({}) cannot be used: {reason}", path.display());
 
-    let content = std::fs::read(&path).map_err(|error| {
+    let content = text_file::read_keys(&path).map_err(|error| {
         let reason = file_error::describe(&error);
         unusable(format!("cannot read the file: {reason}"))
     })?;

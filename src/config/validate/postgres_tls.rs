@@ -9,15 +9,13 @@
 //!
 //! A *private CA* is one that the configuration names, as opposed to the system's public CAs.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 
 use crate::{
     config::{file, interpolate::Env, types::store_url::SSL_MODE_HINT, value::ParseError},
     file_error,
     store::{PostgresAddress, SslMode},
+    text_file,
     tls::{self, ClientSettings, Verification},
 };
 
@@ -173,7 +171,7 @@ fn load_ca(setting: &str, path: &Path) -> Result<ClientSettings, ParseError> {
     };
 
     // libpq skips the verification if the file is missing, which would hide a typing error.
-    let pem = fs::read(path).map_err(|error| unusable(file_error::describe(&error)))?;
+    let pem = text_file::read_keys(path).map_err(|error| unusable(file_error::describe(&error)))?;
     let settings = ClientSettings {
         ca: Some(pem),
         ..ClientSettings::default()
@@ -289,7 +287,7 @@ mod tests {
     fn dir_with_ca() -> TempDir {
         let dir = tempfile::tempdir().unwrap();
         let ca = rcgen::generate_simple_self_signed([]).unwrap();
-        fs::write(dir.path().join("ca.crt"), ca.cert.pem()).unwrap();
+        std::fs::write(dir.path().join("ca.crt"), ca.cert.pem()).unwrap();
         dir
     }
 

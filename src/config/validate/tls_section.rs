@@ -10,7 +10,7 @@ use crate::{
         sink::Sink,
         types::{Pem, PemSource},
     },
-    file_error,
+    file_error, text_file,
     tls::{
         Client, ClientSettings, Setting, SettingsError, Verification,
         server::{self, Server, ServerSettings},
@@ -239,7 +239,7 @@ impl<'a> PemSetting<'a> {
 
     fn read_file(&self, path: &Path, sink: &mut Sink) -> Result<Vec<u8>, Reported> {
         let file = self.base_dir.join(path);
-        let error = match std::fs::read(&file) {
+        let error = match text_file::read_keys(&file) {
             Ok(bytes) => return Ok(bytes),
             Err(error) => file_error::describe(&error),
         };

@@ -94,6 +94,16 @@ fn check_jwt(file: &ConfigFile, settings: &Settings, sink: &mut Sink) {
     match settings.jwt.as_ref().map(|jwt| &jwt.trust) {
         Some(Trust::Jwks(source)) => check_jwks(&file.jwt, source, sink),
         Some(Trust::Secret(text)) => {
+            // The expansion of `${…}` has the same warning.
+            let is_expanded = secret
+                .span
+                .as_ref()
+                .is_some_and(|span| sink.expanded.contains_key(span));
+            if text.0.trim() != text.0 && !is_expanded {
+                let message = "`jwt.secret` starts or ends with whitespace";
+                let hint = "remove it unless your API's secret has it too, or valid tokens get 401";
+                sink.warning(secret.span.clone(), message).hint(hint);
+            }
             if text.0.len() < MIN_SECRET_BYTES {
                 let message = format!("`jwt.secret` is shorter than {MIN_SECRET_BYTES} bytes");
                 let hint = "whoever has one token can try to guess it; give your API and oncegate \

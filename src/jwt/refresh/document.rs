@@ -10,6 +10,7 @@ use crate::{
     file_error,
     http_client::{HttpClient, Limits, RequestError},
     jwt::{JwksSource, JwksUrl, key_set::KeySetError},
+    text_file::Text,
 };
 
 pub(crate) const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -78,7 +79,7 @@ async fn read_file(path: &Path) -> Result<Vec<u8>, LoadError> {
     if json.len() > MAX_JWKS_BYTES {
         return Err(LoadError::TooLarge);
     }
-    Ok(json)
+    Ok(Text::decode(&json).content.into_bytes())
 }
 
 async fn download(url: &JwksUrl) -> Result<Document, LoadError> {

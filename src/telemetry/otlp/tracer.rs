@@ -28,7 +28,7 @@ use super::{
     exporter::{Counts, Exporter},
     is_disabled,
 };
-use crate::{file_error, telemetry::metrics::Sample, tls};
+use crate::{file_error, telemetry::metrics::Sample, text_file, tls};
 
 /// A batch processor that counts the spans that overflow its queue, and does not wait for its final
 /// export.
@@ -306,7 +306,7 @@ fn read_ca() -> Result<Option<Vec<u8>>, String> {
         return Ok(None);
     };
 
-    let pem = std::fs::read(&file)
+    let pem = text_file::read_keys(&file)
         .map_err(|error| format!("cannot read {file}: {}", file_error::describe(&error)))?;
     Ok(Some(pem))
 }

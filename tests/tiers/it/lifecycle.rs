@@ -4,6 +4,7 @@ mod allocator;
 mod config_change;
 mod expanded_settings;
 mod reload;
+mod saved_files;
 mod shutdown;
 mod store_lock;
 mod systemd_notify;

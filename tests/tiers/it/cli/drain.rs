@@ -50,7 +50,7 @@ fn drain_works_if_the_file_is_not_toml() {
         "[admin]\nlisten = '{}'\ntoken = '${{UNSET}}'\n",
         proxy.admin_address()
     );
-    for garbage in [&b"not TOML"[..], b"\xff\xfe", b"[[route]\nname = 'a"] {
+    for garbage in [&b"not TOML"[..], b"\xff\xff", b"[[route]\nname = 'a"] {
         fs::write(
             proxy.config.file(),
             [garbage, b"\n", admin.as_bytes()].concat(),

@@ -130,10 +130,10 @@ fn shadow_mode_shows_a_wrong_secret() {
 #[test]
 fn diagnostics_name_the_mistake_and_mask_the_secret() {
     let upstream = Upstream::payments();
-    let config = |secret| with_secret(&upstream, secret);
+    let config = |secret: &str| with_secret(&upstream, secret);
     let jwks = "jwks = 'https://idp.test/keys'";
 
-    let valid = run(&config(SECRET), &["check"]);
+    let valid = run(&config(&SECRET.replace(' ', "-")), &["check"]);
     assert!(
         valid.code == 0 && !valid.stderr.contains("jwt"),
         "{valid:?}"

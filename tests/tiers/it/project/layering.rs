@@ -16,16 +16,23 @@ const LAYERS: &[(&str, &str)] = &[
     ("host_port", ""),
     ("plural", ""),
     ("file_error", ""),
+    ("text_file", ""),
     ("runtime", "sys"),
     ("failpoint", "idempotency"),
-    ("tls", "idempotency file_error"),
+    ("tls", "idempotency file_error text_file"),
     ("http_client", "host_port tls"),
     ("routes", "idempotency"),
     ("data_loss", "idempotency"),
     ("fault", "runtime"),
     ("answer", "idempotency fault"),
-    ("telemetry", "idempotency file_error answer tls http_client"),
-    ("jwt", "idempotency file_error tls http_client telemetry"),
+    (
+        "telemetry",
+        "idempotency file_error text_file answer tls http_client",
+    ),
+    (
+        "jwt",
+        "idempotency file_error text_file tls http_client telemetry",
+    ),
     (
         "store",
         "idempotency sys host_port runtime fault failpoint tls routes data_loss telemetry",
@@ -48,13 +55,13 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "admin",
-        "idempotency file_error runtime fault failpoint tls routes report telemetry jwt store \
-         upstream",
+        "idempotency file_error text_file runtime fault failpoint tls routes report telemetry jwt \
+         store upstream",
     ),
     (
         "config",
-        "idempotency host_port file_error tls routes report telemetry jwt store upstream proxy \
-         server admin",
+        "idempotency host_port file_error text_file tls routes report telemetry jwt store \
+         upstream proxy server admin",
     ),
     (
         "app",
@@ -63,7 +70,7 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "cli",
-        "idempotency plural failpoint tls http_client routes report jwt admin config app",
+        "idempotency plural text_file failpoint tls http_client routes report jwt admin config app",
     ),
 ];
 
