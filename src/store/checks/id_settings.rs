@@ -364,7 +364,10 @@ fn describe(Comparison { verdict, next }: Comparison, peers: &Peers) -> Finding 
                      on {names}, so change all instances at once or none"
                 ),
                 None => {
-                    "none is needed to revert: the previous settings start without a flag".into()
+                    "the previous settings start without a flag, but retries of requests that ran \
+                     under the current ones execute again; keep the current settings, or wait \
+                     until no client is retrying"
+                        .into()
                 }
             };
             Finding::warning(CHECK, mismatch.to_string(), remedy)
