@@ -115,7 +115,8 @@ fn search_finds_the_payment_after_a_crash() {
             payment_path(&file).unwrap_or("/payments"),
         );
 
-        if !search_finds(&proxy, KEY) {
+        let reads_no_key = file.contains(r#"key.sources = ["request-hash"]"#);
+        if !reads_no_key && !search_finds(&proxy, KEY) {
             failures.push(format!("{name}: add \"key\" to `reference`"));
         }
         let names_the_order = |line: &str| !line.starts_with('#') && line.contains("/order_id");
