@@ -354,7 +354,7 @@ groups:
           severity: ticket
         annotations:
           summary: "The last configuration reload on {{ $labels.instance }} failed"
-          description: "The previous configuration is still active, but a restart may fail. Check the log or run `oncegate check`."
+          description: "The previous configuration is still active, but a restart may fail. Check the log or run `oncegate doctor`."
           runbook: docs/troubleshooting.md#a-reload-fails
 
       # Lower the 7-day threshold if you use short-lived certificates.

@@ -1084,7 +1084,7 @@ tests:
               severity: ticket
             exp_annotations:
               summary: "The last configuration reload on proxy-1 failed"
-              description: "The previous configuration is still active, but a restart may fail. Check the log or run `oncegate check`."
+              description: "The previous configuration is still active, but a restart may fail. Check the log or run `oncegate doctor`."
               runbook: docs/troubleshooting.md#a-reload-fails
       - eval_time: 9m
         alertname: OncegateConfigReloadFailed
