@@ -79,7 +79,7 @@ pub(super) fn parse<'a>(body: &'a [u8], ignore: &[String]) -> Option<Parsed<'a>>
         // Sorting appends a copy of an object.
         out: Vec::with_capacity(2 * body.len()),
         depth: 0,
-        members: Vec::with_capacity(USUAL_MEMBERS),
+        members: Vec::with_capacity(members_to_reserve(body)),
     };
     reader.read_value(ignored.as_ref())?;
     reader.skip_whitespace();
@@ -97,6 +97,19 @@ pub(super) fn parse<'a>(body: &'a [u8], ignore: &[String]) -> Option<Parsed<'a>>
     })
 }
 
+/// A list that grows leaves its earlier copies to the allocator, which keeps them resident for a
+/// while. For a large body, that would double memory that `limits.body_memory` does not count.
+fn members_to_reserve(body: &[u8]) -> usize {
+    const LARGE_BODY_BYTES: usize = 64 << 10;
+    const SHORTEST_MEMBER: &str = r#""":0,"#;
+
+    if body.len() <= LARGE_BODY_BYTES {
+        return USUAL_MEMBERS;
+    }
+    let colons = memchr::memchr_iter(b':', body).count();
+    colons.min(body.len() / SHORTEST_MEMBER.len())
+}
+
 /// Reads JSON from `rest` and writes its canonical form to `out`. Methods return `None` if there is
 /// no canonical form. They get `ignored` only for a value that a pointer leads to or through.
 struct Canonicalizer<'a> {
@@ -111,11 +124,12 @@ struct Canonicalizer<'a> {
     members: Vec<Member>,
 }
 
-/// The offsets of an object member in the output.
+/// The offsets of an object member in the output. They have 32 bits, because a flat object can have
+/// a member for every five bytes.
 struct Member {
-    start: usize,
-    value_start: usize,
-    end: usize,
+    start: u32,
+    value_start: u32,
+    end: u32,
     /// The first bytes of the name, padded with zeros. They decide most comparisons.
     name_prefix: u32,
     is_ignored: bool,
@@ -124,7 +138,7 @@ struct Member {
 impl Member {
     #[inline]
     fn compare_names(&self, other: &Self, out: &[u8]) -> Ordering {
-        let name = |member: &Self| &out[member.start..member.value_start];
+        let name = |member: &Self| &out[member.start as usize..member.value_start as usize];
 
         let by_prefix = self.name_prefix.cmp(&other.name_prefix);
         by_prefix.then_with(|| name(self).cmp(name(other)))
@@ -192,9 +206,10 @@ impl Canonicalizer<'_> {
         }
 
         self.members.push(Member {
-            start,
-            value_start,
-            end: self.out.len(),
+            end: self.out.len().try_into().ok()?,
+            // These are smaller than `end`.
+            start: start as u32,
+            value_start: value_start as u32,
             name_prefix,
             is_ignored: ignored_in_member.is_some_and(|ignored| ignored.has_value()),
         });
@@ -222,7 +237,8 @@ impl Canonicalizer<'_> {
 
         let unsorted = start..self.out.len();
         for member in members.iter().filter(|member| !member.is_ignored) {
-            self.out.extend_from_within(member.start..member.end);
+            self.out
+                .extend_from_within(member.start as usize..member.end as usize);
         }
         self.out.drain(unsorted);
         Some(())
