@@ -50,6 +50,40 @@ fn mutation_runs_once_after_the_trial_of_its_probe() {
 }
 
 #[test]
+fn graphql_routes_are_added_to_a_running_file_without_losing_its_records() {
+    let mut terminal = Terminal::with_own_oncegate();
+    terminal.expect(EARLIER_PAYMENT, "Idempotency-Status: executed");
+
+    let example = read_repo_file("docs/examples/graphql.toml");
+    let mut sections = example.split("[[route]]");
+    let (_, defaults) = sections
+        .next()
+        .and_then(|head| head.split_once("mode = \"off\""))
+        .unwrap();
+    let routes = String::from_iter(sections.map(|route| format!("[[route]]{route}{defaults}")));
+
+    let own = terminal.file("oncegate.toml");
+    let merged = own.replacen("\n[[route]]", &format!("\n{routes}\n[[route]]"), 1);
+    terminal.write("oncegate.toml", &merged);
+
+    let guide = Page::guide("graphql");
+    terminal.follow(
+        &guide
+            .section("Compare the probe's replay with a real response")
+            .replace("pay_1", "pay_…"),
+    );
+    terminal.run("oncegate reload --accept-config-change");
+    terminal.follow(
+        &guide
+            .section("Check that it works")
+            .replace("pay_2", "pay_…"),
+    );
+
+    terminal.expect(EARLIER_PAYMENT, "Idempotency-Status: replayed");
+    terminal.expect_payments(3);
+}
+
+#[test]
 fn webhook_runs_once_unless_it_is_released() {
     let guide = Page::guide("webhooks");
     let check = guide.section("Check that it works");
