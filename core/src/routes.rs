@@ -341,10 +341,12 @@ impl RouteTable {
                 Case::Sensitive => canonical_path,
                 Case::Ignored => case_folded_path.get_or_init(|| path::fold_case(canonical_path)),
             };
-            matcher.path.matches(path, matcher.case())
+            matcher.path.expanded().matches(path, matcher.case())
         };
         let matches_host = |matcher: &Matcher| match &matcher.host {
-            Some(pattern) => pattern.matches(host.get_or_init(|| self.host_of(authority))),
+            Some(pattern) => pattern
+                .expanded()
+                .matches(host.get_or_init(|| self.host_of(authority))),
             None => true,
         };
 

@@ -272,7 +272,7 @@ outcome = "stripe"
 
     let host = first.matcher.host.as_ref().unwrap();
     assert_eq!(first.name.to_string(), "a");
-    assert_eq!(first.matcher.path.as_str(), "/a");
+    assert_eq!(first.matcher.path.expanded().as_str(), "/a");
     assert_eq!(host.to_string(), "*.example.com");
     assert!(first.matcher.ignore_case);
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 use http::{HeaderMap, Response, StatusCode, request::Parts};
 use oncegate_core::idempotency::{
     HeaderList, NotStored, Overload, Policy, Rejection, UnknownReason, WallMillis,
+    policy::Written,
     policy::{OnUnknown, json_template::JsonTemplate},
     protocol::rejection::retry_after,
 };
@@ -297,7 +298,12 @@ fn response_truncated(
 impl RequestContext {
     /// Serializes `problem` for this request's client and route.
     pub(super) fn problem_response(&self, problem: Problem) -> Response<Body> {
-        let error_json = self.route().policy.error_json.as_deref();
+        let error_json = self
+            .route()
+            .policy
+            .error_json
+            .as_ref()
+            .map(Written::expanded);
         problem.into_response(self.problem_format(), error_json, &self.config.settings)
     }
 
@@ -309,7 +315,11 @@ impl RequestContext {
     ) -> impl Future<Output = Reply> {
         let (request, error_json) = (
             &self.inbound.parts,
-            self.route().policy.error_json.as_deref(),
+            self.route()
+                .policy
+                .error_json
+                .as_ref()
+                .map(Written::expanded),
         );
         problem_reply(problem, &self.config, error_json, request, upload, access)
     }

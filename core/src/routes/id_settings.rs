@@ -255,8 +255,8 @@ fn matcher_of(route: &Route, by_rules: &Groups<'_>) -> Values {
     } = &route.matcher;
 
     let mut values = Values::new();
-    set(&mut values, "path", [path.as_str()]);
-    set(&mut values, "host", host.as_deref());
+    set(&mut values, "path", [path.expanded().as_str()]);
+    set(&mut values, "host", host.as_ref().map(Written::expanded));
     set(&mut values, "methods", sorted(&route.policy.methods));
     set(&mut values, "ignore_case", [ignore_case]);
     set(
@@ -297,7 +297,7 @@ fn describe_requests(route: &Route) -> String {
     if let Some(host) = &matcher.host {
         text += &host.expanded().to_string();
     }
-    text += matcher.path.as_str();
+    text += matcher.path.expanded().as_str();
 
     if matcher.ignore_case {
         text += " (any case)";

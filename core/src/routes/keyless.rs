@@ -13,7 +13,7 @@ impl Route {
     /// `request-hash` is its only key source.
     pub fn is_keyless(&self) -> bool {
         let mut when = self.matcher.when.iter();
-        when.any(|condition| condition.test == Test::Absent)
+        when.any(|condition| condition.expanded().test == Test::Absent)
             && self.policy.key.has_only_request_hash()
     }
 
@@ -24,7 +24,8 @@ impl Route {
     pub fn possible_key_sources<'r>(&self, other: &'r Self) -> Vec<&'r KeySource> {
         let is_ruled_out = |source: &KeySource| {
             self.matcher.when.iter().any(|condition| {
-                condition.test == Test::Absent && source.fields().contains(&condition.field)
+                condition.expanded().test == Test::Absent
+                    && source.fields().contains(&condition.expanded().field)
             })
         };
 

@@ -86,7 +86,7 @@ impl<'t> Overlaps<'t> {
         let mut with_any_body = route.matcher.clone();
         with_any_body
             .when
-            .retain(|condition| !condition.field.reads_body());
+            .retain(|condition| !condition.expanded().field.reads_body());
 
         let mut behind = self.overlapping(&route.matcher);
         behind.retain(|other| {
@@ -176,36 +176,54 @@ impl Matcher {
     /// requirements of each, so one can supply the host, and the other a condition.
     fn covers(&self, both: [&Self; 2]) -> bool {
         let covers_host = |ours: &HostPattern| {
-            let mut hosts = both.iter().filter_map(|other| other.host.as_deref());
+            let mut hosts = both
+                .iter()
+                .filter_map(|other| other.host.as_ref().map(Written::expanded));
             hosts.any(|theirs| ours.covers(theirs))
         };
 
         // If `other` ignores case, `self` must too, or it would miss some of the paths that `other`
         // matches.
         let covers_path = |other: &Self| {
-            (self.ignore_case || !other.ignore_case) && self.path.covers(&other.path, self.case())
+            (self.ignore_case || !other.ignore_case)
+                && self
+                    .path
+                    .expanded()
+                    .covers(other.path.expanded(), self.case())
         };
 
         let is_implied = |ours: &Condition| {
             let mut conditions = both.iter().flat_map(|other| &other.when);
-            conditions.any(|theirs| theirs.implies(ours))
+            conditions.any(|theirs| theirs.expanded().implies(ours))
         };
 
-        self.host.as_deref().is_none_or(covers_host)
+        self.host
+            .as_ref()
+            .map(Written::expanded)
+            .is_none_or(covers_host)
             && both.into_iter().any(covers_path)
             && self.when.iter().map(Written::expanded).all(is_implied)
     }
 
     fn overlaps(&self, other: &Self) -> bool {
         let hosts_overlap = match (&self.host, &other.host) {
-            (Some(ours), Some(theirs)) => ours.covers(theirs) || theirs.covers(ours),
+            (Some(ours), Some(theirs)) => {
+                ours.expanded().covers(theirs.expanded())
+                    || theirs.expanded().covers(ours.expanded())
+            }
             (None, _) | (_, None) => true,
         };
 
-        let is_contradicted =
-            |ours: &Written<Condition>| other.when.iter().any(|theirs| ours.contradicts(theirs));
+        let is_contradicted = |ours: &Written<Condition>| {
+            other
+                .when
+                .iter()
+                .any(|theirs| ours.expanded().contradicts(theirs.expanded()))
+        };
 
-        hosts_overlap && self.path.overlaps(&other.path) && !self.when.iter().any(is_contradicted)
+        hosts_overlap
+            && self.path.expanded().overlaps(other.path.expanded())
+            && !self.when.iter().any(is_contradicted)
     }
 }
 

@@ -96,7 +96,7 @@ impl Route {
             return None;
         }
         let path = &self.matcher.path;
-        Some(path.text().unwrap_or(path.as_str()))
+        Some(path.text().unwrap_or(path.expanded().as_str()))
     }
 
     /// Returns whether the route enforces idempotency for at least one method.
@@ -112,7 +112,8 @@ impl Route {
     /// Returns whether this gets the requests that have no route of their own: it is `[defaults]`,
     /// or a `/{*rest}` that is off.
     pub fn is_fallback(&self) -> bool {
-        let is_off_catch_all = self.policy.mode == Mode::Off && self.matcher.path.is_any();
+        let is_off_catch_all =
+            self.policy.mode == Mode::Off && self.matcher.path.expanded().is_any();
         is_off_catch_all || self.template().is_none()
     }
 
@@ -134,7 +135,11 @@ impl Route {
 
     /// Returns every field of a request that the route uses.
     pub(super) fn fields(&self, body: &[u8]) -> impl Iterator<Item = Cow<'_, FieldSource>> {
-        let when = self.matcher.when.iter().map(|condition| &condition.field);
+        let when = self
+            .matcher
+            .when
+            .iter()
+            .map(|condition| &condition.expanded().field);
         let admission = when.chain(self.policy.key.fields());
         admission
             .map(Cow::Borrowed)
@@ -271,7 +276,11 @@ impl Route {
 
     /// Compares routes by the order in which they are tried. The lesser is tried first.
     pub(super) fn compare_order(&self, other: &Self) -> Ordering {
-        let more_specific_first = other.matcher.path.compare_specificity(&self.matcher.path);
+        let more_specific_first = other
+            .matcher
+            .path
+            .expanded()
+            .compare_specificity(self.matcher.path.expanded());
 
         // `true` is greater than `false`, so the operands are swapped to put a route with `when`
         // first.

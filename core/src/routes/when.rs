@@ -90,13 +90,15 @@ impl<'r> Evaluator<'r> {
         // `DependsOnDtd` (an XML DTD could change it), which concern one field and not the body.
         let was_parsed = |condition: &Written<Condition>| {
             matches!(
-                condition.error_for(fields.get(&condition.field)),
+                condition
+                    .expanded()
+                    .error_for(fields.get(&condition.expanded().field)),
                 None | Some(ExtractError::Ambiguous | ExtractError::DependsOnDtd)
             )
         };
         let is_body_parsed = is_body_read
             && conditions
-                .filter(|condition| condition.field.reads_body())
+                .filter(|condition| condition.expanded().field.reads_body())
                 .any(was_parsed);
 
         Self {
@@ -116,7 +118,7 @@ impl<'r> Evaluator<'r> {
                 condition,
                 cause,
             };
-            match self.holds(route, condition) {
+            match self.holds(route, condition.expanded()) {
                 Ok(true) => {}
                 Ok(false) => return Some(failure(FailureCause::False)),
                 Err(error) => {
@@ -240,7 +242,7 @@ fn undecided_cause(failed: &[FailedCondition<'_>]) -> InvalidRequest {
 
     // A field of the body may be undecided only because the body has not been read.
     let mut undecided = failed.iter().filter(|failure| failure.is_undecided());
-    let in_head = undecided.find_map(|failure| match failure.condition.field {
+    let in_head = undecided.find_map(|failure| match failure.condition.expanded().field {
         FieldSource::Header(_) => Some(UNDECIDED_HEADER),
         FieldSource::Query(_) => Some(UNDECIDED_QUERY),
         FieldSource::Json(_) | FieldSource::Xml(_) | FieldSource::Form(_) | FieldSource::Body => {
@@ -265,7 +267,7 @@ pub(super) fn select<'t>(
     let fields = match body {
         Some(fields) => fields,
         None => {
-            let fields = conditions().map(|condition| &condition.field);
+            let fields = conditions().map(|condition| &condition.expanded().field);
             &Fields::read(
                 &Message::request(head, b""),
                 fields.filter(|field| !field.reads_body()),
@@ -362,7 +364,7 @@ fn admit_undecided<'t>(
 }
 
 fn largest_body_limit(routes: &[&Arc<Route>]) -> Option<u64> {
-    let reads_body = |condition: &Written<Condition>| condition.field.reads_body();
+    let reads_body = |condition: &Written<Condition>| condition.expanded().field.reads_body();
     routes
         .iter()
         .filter(|route| route.matcher.when.iter().any(reads_body))

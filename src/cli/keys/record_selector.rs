@@ -257,7 +257,7 @@ impl RecordSelector {
             return Ok(route.key_on_path(key, path));
         }
         // A template without parameters matches only one path.
-        let template = route.matcher.path.as_str();
+        let template = route.matcher.path.expanded().as_str();
         if route.template().is_some() && !template.contains('{') {
             return Ok(route.key_on_path(key, template));
         }

@@ -407,7 +407,7 @@ fn require_flag_adds_route() {
     assert!(payments.policy.key.required);
     assert_eq!(payments.policy.scope.anonymous, Anonymous::Reject);
 
-    assert_eq!(put.matcher.path.as_str(), "/b");
+    assert_eq!(put.matcher.path.expanded().as_str(), "/b");
     assert_eq!(put.policy.methods, [Method::PUT]);
 
     // The candidates are the routes that match the method, the host `x` and the path.

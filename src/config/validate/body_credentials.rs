@@ -214,6 +214,7 @@ fn check_renewable_placeholders(plan: &ProbePlan, rules: &Rules, policy: &Policy
         });
         let is_in_path = plan
             .path
+            .expanded()
             .placeholders_before_query()
             .any(|placeholder| reads(placeholder, field));
         let span = match comparison {

@@ -79,7 +79,11 @@ pub(super) fn check_when(
         // The routes of one path can all overlap, so they are compared only for a field that is
         // echoed somewhere.
         let mut when = route.matcher.when.iter();
-        if !when.any(|condition| echoes.iter().any(|echo| may_read(&condition.field, echo))) {
+        if !when.any(|condition| {
+            echoes
+                .iter()
+                .any(|echo| may_read(&condition.expanded().field, echo))
+        }) {
             continue;
         }
 

@@ -51,8 +51,8 @@ pub(super) fn check(rules: &Rules, when: &[Written<Condition>], policy: &Policy,
         selectors.check_body(body, &rules.forward_auth.body.0.span, sink);
     }
     if let Some((path, body)) = probe {
-        selectors.check_body(body, &rules.probe.body.0.span, sink);
-        selectors.check_path(path, &rules.probe.path.span, sink);
+        selectors.check_body(body.expanded(), &rules.probe.body.0.span, sink);
+        selectors.check_path(path.expanded(), &rules.probe.path.span, sink);
     }
 }
 
@@ -75,7 +75,9 @@ impl<'a> Selectors<'a> {
             FieldSource::Body => false,
         };
 
-        let when = when.iter().filter(|one| !is_credential(&one.field));
+        let when = when
+            .iter()
+            .filter(|one| !is_credential(&one.expanded().field));
         Self {
             when: when.map(Written::expanded).collect(),
             policy,

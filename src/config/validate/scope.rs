@@ -132,7 +132,7 @@ fn resolve_forward_auth(rules: &Rules, sink: &mut Sink) -> Option<ForwardAuth> {
     };
 
     let request = sink.written(request.0.clone(), &table.request.span);
-    if request.method == Method::HEAD && identity.0.reads_body() {
+    if request.expanded().method == Method::HEAD && identity.0.reads_body() {
         let span = later_span(table.request.span.as_ref(), table.identity.span.as_ref());
         let message =
             "the response to a HEAD request has no body to read `forward_auth.identity` from";
@@ -141,7 +141,7 @@ fn resolve_forward_auth(rules: &Rules, sink: &mut Sink) -> Option<ForwardAuth> {
     }
 
     Some(ForwardAuth {
-        body: resolve_lookup_body(rules, &request.method, sink),
+        body: resolve_lookup_body(rules, &request.expanded().method, sink),
         request,
         identity: identity.0.clone(),
         headers: distinct_values(&table.headers),

@@ -83,7 +83,8 @@ pub(super) async fn look_up(
         }
     };
 
-    let mut head = auth_request::build(context, headers, &settings.request).map_err(no_response)?;
+    let mut head =
+        auth_request::build(context, headers, settings.request.expanded()).map_err(no_response)?;
     let shares_errors = shares_errors(context, settings);
     let prefers_graphql = shares_errors && reply::names_media_type(headers, GRAPHQL_RESPONSE);
     negotiate_body(&mut head, settings, prefers_graphql).map_err(no_response)?;
@@ -183,7 +184,8 @@ pub(super) async fn look_up(
 fn shares_errors(context: &RequestContext, settings: &ForwardAuth) -> bool {
     settings.body.is_some()
         && context.cancel == CancelHeader::Absent
-        && canonical(context.inbound.parts.uri.path()) == canonical(settings.request.target.path())
+        && canonical(context.inbound.parts.uri.path())
+            == canonical(settings.request.expanded().target.path())
 }
 
 /// Interprets a `response` that has no ID. Returns `None` if it does not refuse the caller, and has
@@ -330,7 +332,7 @@ fn logged_out_cause(
     body: &[u8],
     settings: &ForwardAuth,
 ) -> Option<&'static str> {
-    if auth_request::is_login_redirect(head, &settings.request) {
+    if auth_request::is_login_redirect(head, settings.request.expanded()) {
         return Some("was redirected");
     }
 

@@ -149,7 +149,7 @@ async fn authorize(
     log: &CallLog,
 ) -> Result<Authorization, ProxyError> {
     let Operation { context, route, .. } = *operation;
-    let head = auth_request::build(context, operation.request.headers, endpoint)
+    let head = auth_request::build(context, operation.request.headers, endpoint.expanded())
         .map_err(|error| report_failure(endpoint, &error, log))?;
 
     let is_denial = |status: StatusCode| status >= StatusCode::BAD_REQUEST;
@@ -170,7 +170,7 @@ async fn authorize(
         Ok(Authorization::Granted)
     } else if is_denial(status) {
         Ok(Authorization::Denied(response.into_denial(context)))
-    } else if auth_request::is_login_redirect(&response.head, endpoint) {
+    } else if auth_request::is_login_redirect(&response.head, endpoint.expanded()) {
         let cause = Fault::CallerUnknown
             .because("was redirected")
             .about(LookupKind::ReplayAuthorize);

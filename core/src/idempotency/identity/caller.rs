@@ -82,7 +82,7 @@ impl CallerTag {
     fn with_endpoint(self, auth: &ForwardAuth) -> Self {
         let mut digest = Digest::new(TAG_DOMAIN);
         digest.part(b"from endpoint").part(&self.0);
-        digest.part(auth.request.target.as_str().as_bytes());
+        digest.part(auth.request.expanded().target.as_str().as_bytes());
         digest.part(auth.identity.to_string().as_bytes());
 
         // Lookups by POST share a URL, and differ only in their bodies.

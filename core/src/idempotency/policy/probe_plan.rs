@@ -107,11 +107,11 @@ impl ProbePlan {
             })
         };
         let fill = |body: &Written<JsonTemplate>| {
-            let replacements = body.slots().iter().filter_map(|slot| {
+            let replacements = body.expanded().slots().iter().filter_map(|slot| {
                 let name = json_string(&format!("{{{}}}", slot.name));
                 Some((name, value_of(slot).ok()?))
             });
-            let document = body.fill(value_of);
+            let document = body.expanded().fill(value_of);
             document.map(|document| body.filled(document, replacements))
         };
 
@@ -125,9 +125,9 @@ impl ProbePlan {
     /// and `probe.body`.
     pub fn placeholders(&self) -> impl Iterator<Item = &Placeholder> {
         let conditions = self.search.iter().flat_map(|search| &search.conditions);
-        let in_match = conditions.flat_map(|condition| condition.value.placeholders());
-        let in_path = self.path.0.placeholders();
-        let slots = self.body.iter().flat_map(|body| body.slots());
+        let in_match = conditions.flat_map(|condition| condition.value.expanded().placeholders());
+        let in_path = self.path.expanded().0.placeholders();
+        let slots = self.body.iter().flat_map(|body| body.expanded().slots());
 
         in_match
             .chain(in_path)
@@ -145,7 +145,7 @@ impl ProbePlan {
 
     /// Returns `probe.fetch`.
     pub fn fetch(&self) -> Option<&ProbePath> {
-        self.search.as_ref()?.fetch.as_deref()
+        self.search.as_ref()?.fetch.as_ref().map(Written::expanded)
     }
 
     /// Returns whether "executed" means that the operation has succeeded, and not only that the API
@@ -153,7 +153,8 @@ impl ProbePlan {
     /// stands for the state of a success.
     pub fn tests_state(&self) -> bool {
         let mut conditions = self.search.iter().flat_map(|search| &search.conditions);
-        self.upstream.is_some() || conditions.any(|condition| condition.value.is_constant())
+        self.upstream.is_some()
+            || conditions.any(|condition| condition.value.expanded().is_constant())
     }
 
     /// Returns whether `status` is in `probe.executed`.

@@ -6,14 +6,12 @@ use aho_corasick::AhoCorasick;
 
 /// A value that `Display` and `Debug` print with its `${…}` references, as in `/hook/${TOKEN}`.
 ///
-/// Comparisons use only the value. Whatever is sent, hashed or stored needs [`Self::expanded`].
-#[derive(
-    Clone, derive_more::Debug, derive_more::Deref, derive_more::PartialEq, derive_more::Eq,
-)]
+/// Comparisons use only the value. Every other use calls [`Self::expanded`], so that a search finds
+/// each place where a secret may go.
+#[derive(Clone, derive_more::Debug, derive_more::PartialEq, derive_more::Eq)]
 #[debug("{:?}", self.to_string())]
 #[debug(bound(T: fmt::Display))]
 pub struct Written<T> {
-    #[deref]
     value: T,
     #[eq(skip)]
     text: Option<Arc<str>>,

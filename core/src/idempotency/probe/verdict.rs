@@ -470,7 +470,7 @@ impl Search {
                 .map_err(InconclusiveReason::UnusablePlaceholder)?;
             members.push(ExpectedMember {
                 pointer: &condition.pointer,
-                role: Role::of(&condition.value),
+                role: Role::of(condition.value.expanded()),
                 written: condition.value.text(),
                 number: Number::parse(&value),
                 value,

@@ -78,7 +78,7 @@ impl Matcher {
         let mut requirements = Vec::new();
         let mut require = |place, text| requirements.push(Requirement { place, text });
 
-        for (position, segment) in self.path.folded_segments().enumerate() {
+        for (position, segment) in self.path.expanded().folded_segments().enumerate() {
             match segment {
                 FoldedSegment::Literal(text) => require(Place::Segment(position), text),
                 FoldedSegment::Parameter { prefix, suffix } => {
@@ -92,14 +92,17 @@ impl Matcher {
             }
         }
 
-        let labels = self.host.iter().flat_map(|host| host.labels_from_right());
+        let labels = self
+            .host
+            .iter()
+            .flat_map(|host| host.expanded().labels_from_right());
         for (position, text) in labels.enumerate() {
             require(Place::Label(position), text);
         }
 
         for condition in &self.when {
-            let field = Field(&condition.field);
-            match &condition.test {
+            let field = Field(&condition.expanded().field);
+            match &condition.expanded().test {
                 Test::Equals(value) => require(Place::Value(field), value),
                 Test::Matches(pattern) => require(Place::Pattern(field), pattern.as_str()),
                 Test::Present | Test::Absent => require(Place::Presence(field), ""),
@@ -155,7 +158,7 @@ impl Matcher {
         }
 
         // A literal segment must have both the prefix and the suffix, so one lookup is enough.
-        for (position, segment) in self.path.folded_segments().enumerate() {
+        for (position, segment) in self.path.expanded().folded_segments().enumerate() {
             if let FoldedSegment::Parameter { prefix, suffix } = segment {
                 let by_longer = if prefix.len() >= suffix.len() {
                     Texts::StartingWith(prefix)

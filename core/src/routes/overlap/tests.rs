@@ -296,7 +296,7 @@ proptest! {
             let from = request.route_in(&table);
             let to = Request { body, ..request.clone() }.route_in(&table);
 
-            let tests_body = to.matcher.when.iter().any(|condition| condition.field.reads_body());
+            let tests_body = to.matcher.when.iter().any(|condition| condition.expanded().field.reads_body());
             if from.precedes(to) && to.policy.has_method(&request.method) && !tests_body {
                 let behind = indices(&overlaps.behind_with_other_body(from));
                 prop_assert!(behind.contains(&to.index), "{request:?} with {body}");

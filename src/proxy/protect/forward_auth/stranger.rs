@@ -50,7 +50,7 @@ pub(crate) async fn look_up_stranger(
     policies: &[&Policy],
     more_headers: &[&HeaderName],
 ) -> Result<StrangerLookup, BoxError> {
-    let endpoint = &lookup.request;
+    let endpoint = lookup.request.expanded();
     let routes = Vec::from_iter(
         policies
             .iter()

@@ -147,7 +147,7 @@ impl<'a> Probe<'a> {
                 without_api_error(route, "probe.fetch", fetched).await?
             }
             (Some(element), None) if let Some(template) = &search.response => {
-                let json = template.fill_from_element(element)?;
+                let json = template.expanded().fill_from_element(element)?;
                 let built = results.with_json(json, policy.max_response_body);
                 without_api_error(route, "probe.response", built).await?
             }
@@ -237,7 +237,7 @@ impl<'a> Probe<'a> {
         // `probe.status` replaces the status in the replay. A 201 identifies the new resource in
         // `Location` (RFC 9110 §15.3.2), and that resource is the one that was just fetched.
         if plan.status == Some(StatusCode::CREATED)
-            && let Ok(location) = HeaderValue::from_str(location_to_store(path, &target))
+            && let Ok(location) = HeaderValue::from_str(location_to_store(path.expanded(), &target))
         {
             // If the header map is full, the replay has no `Location`.
             let _ = fetched.headers.try_insert(header::LOCATION, location);
@@ -302,9 +302,9 @@ fn location_to_store<'t>(path: &ProbePath, target: &'t Written<String>) -> &'t s
         .any(|placeholder| matches!(placeholder, Placeholder::Field(_)));
     let is_literal = |query: &str| target.text().is_none_or(|text| text.ends_with(query));
 
-    match target.split_once('?') {
+    match target.expanded().split_once('?') {
         Some((without_query, query)) if has_request_field || !is_literal(query) => without_query,
-        Some(_) | None => target,
+        Some(_) | None => target.expanded(),
     }
 }
 

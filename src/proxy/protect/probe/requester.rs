@@ -59,7 +59,7 @@ fn selects_data(policy: &Policy, name: &HeaderName) -> bool {
 /// Returns whether the route's `when` tests the header `name`, which may then name the operation.
 fn selects_route(route: &Route, name: &HeaderName) -> bool {
     let mut conditions = route.matcher.when.iter();
-    conditions.any(|one| matches!(&one.field, FieldSource::Header(own) if own == name))
+    conditions.any(|one| matches!(&one.expanded().field, FieldSource::Header(own) if own == name))
 }
 
 pub(super) struct Requester<'a> {
@@ -117,7 +117,7 @@ impl Requester<'_> {
             });
         }
 
-        let body = body.as_deref().cloned().unwrap_or_default();
+        let body = body.as_ref().map_or_default(|body| body.expanded().clone());
         let request = Request::from_parts(head?, body.into());
         let address = LastAddress::default();
         let sending = self.send(plan, label, request, &address);
@@ -141,7 +141,7 @@ impl Requester<'_> {
             || Failure::of_request(label, "the client's headers cannot be forwarded");
 
         // The values in `target` are percent-encoded, so only its length can make it invalid.
-        let Ok(target) = request.target.parse() else {
+        let Ok(target) = request.target.expanded().parse() else {
             return Err(Failure::of_request(label, "too long"));
         };
 

@@ -85,7 +85,11 @@ impl Subject {
                     let since = verdict::since(attempt.started_at);
                     Some(timestamp::rfc3339_seconds(since))
                 }
-                Placeholder::Parameter(name) => route.matcher.path.parameter(name, head.uri.path()),
+                Placeholder::Parameter(name) => route
+                    .matcher
+                    .path
+                    .expanded()
+                    .parameter(name, head.uri.path()),
                 Placeholder::Field(field) => {
                     let value = fields.get(field);
                     if value.is_some_and(|value| value.is_literal) {

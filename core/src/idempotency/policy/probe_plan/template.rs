@@ -217,11 +217,11 @@ impl Written<ProbePath> {
     /// # Errors
     /// Fails if there is no target.
     pub fn fill(&self, values: Values<'_>) -> Result<Written<String>, String> {
-        let replacements = self.0.parts.iter().filter_map(|part| {
+        let replacements = self.expanded().0.parts.iter().filter_map(|part| {
             let value = values(&part.placeholder)?;
             Some((format!("{{{}}}", part.name), escape(&value)))
         });
-        Ok(self.filled(self.target(values)?, replacements))
+        Ok(self.filled(self.expanded().target(values)?, replacements))
     }
 }
 
