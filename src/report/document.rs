@@ -23,7 +23,6 @@ pub(crate) struct Report {
     pub(crate) findings: Vec<FindingReport>,
     pub(crate) summary: Summary,
     /// The live instances that share the store and the namespace. This one comes first.
-    #[serde(default)]
     pub(crate) instances: Vec<InstanceReport>,
     /// The store's random ID, once it has one.
     pub(crate) store_id: Option<String>,
@@ -123,7 +122,6 @@ pub(crate) struct RouteReport {
     pub(crate) requests: Option<Requests>,
     /// This instance's counts in shadow mode.
     pub(crate) shadow: Option<ShadowCounts>,
-    #[serde(default)]
     pub(crate) all_instances: RouteTotals,
     /// The median time of this instance's `forward-auth` lookups in the last 15 minutes, to within
     /// 7%. It is absent if there were none.
@@ -190,7 +188,6 @@ pub(crate) struct ShadowCounts {
     /// Counts by original and duplicate result, such as `201 -> 201`.
     pub(crate) duplicates: BTreeMap<String, u64>,
     /// The duplicates that `GET /records?state=duplicate` leaves out, by reason.
-    #[serde(default)]
     pub(crate) unlisted: BTreeMap<String, u64>,
     /// Repeats whose key was a `request-hash`. Each may also be a second, intended operation.
     pub(crate) repeated_hashes: u64,

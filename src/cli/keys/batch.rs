@@ -210,12 +210,6 @@ impl Batch {
         if status == StatusCode::FORBIDDEN && self.dry_run {
             return Ok(RowCategory::Failed.because(NEEDS_ADMIN_TOKEN));
         }
-        if status == StatusCode::NOT_FOUND && has_response_to_compare {
-            return Ok(RowCategory::Failed.because(NEEDS_NEWER_INSTANCE));
-        }
-        if status == StatusCode::NOT_FOUND {
-            return Ok(result);
-        }
 
         let comparison: Comparison = self.client.decode(status, json)?;
         if comparison.already_applied {
@@ -316,8 +310,6 @@ const OTHER_RESPONSE: &str = "the record was resolved with a different response;
                               use `oncegate keys resolve ID --executed --replace`";
 const NEEDS_ADMIN_TOKEN: &str =
     "the record is resolved, but only the admin token can compare its response";
-const NEEDS_NEWER_INSTANCE: &str =
-    "the record is resolved, but this instance cannot compare its response; upgrade the instance";
 const WEBHOOK_NEEDS_STATUS: &str = "a webhook's sender retries until it gets a success; set \
                                     `status` to 200, and `body` if the sender expects one";
 const KEYLESS_TAKES_NO_RESPONSE: &str = "the route's only key is `request-hash`, so a response \

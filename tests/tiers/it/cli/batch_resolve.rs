@@ -213,37 +213,6 @@ fn read_token_cannot_test_a_guess_of_a_body() {
 }
 
 #[test]
-fn response_is_not_already_applied_if_the_instance_cannot_compare_it() {
-    let (id, attempt) = ("1".repeat(64), "at_1_0000000000000002");
-    let record = json!({
-        "id": id, "attempt": attempt, "state": "completed", "resolved_by_operator": true,
-        "response": { "stored": true, "status": 201, "bytes": 0 },
-    });
-    let older_instance = Upstream::start(Script::on_request(move |exchange| {
-        if exchange.request.target.ends_with("/compare") {
-            exchange.respond(404, &[], b"{}");
-        } else {
-            exchange.respond(200, &[], record.to_string().as_bytes());
-        }
-    }));
-    let file = tempfile::NamedTempFile::new().unwrap();
-    let apply = |status: &str| {
-        let text = format!("id,attempt,verdict,status\n{id},{attempt},executed,{status}\n");
-        std::fs::write(&file, text).unwrap();
-
-        let (path, address) = (file.path().display(), older_instance.address());
-        let command = format!("keys resolve --from {path} --reason r --admin {address} --token t");
-        run_cli(&command.split(' ').collect::<Vec<_>>())
-    };
-
-    expect_summary(&apply(""), 0, "0 resolved, 1 already applied");
-
-    let output = apply("201");
-    expect_summary(&output, 1, "0 resolved, 0 already applied");
-    assert!(output.stdout.contains("upgrade the instance"), "{output:?}");
-}
-
-#[test]
 fn comparison_changes_nothing_and_reveals_no_response_of_the_api() {
     let (upstream, proxy, _) = start(&["executed"]);
     upstream.set_script(Script::pay());

@@ -42,6 +42,7 @@ fn send_page(exchange: &mut Exchange, records: &[Value], cursor: Option<&str>) {
         "scanned": records.len(),
         "purged": {"pay": records.len()},
         "unreadable_references": 0,
+        "partial_matches": 0,
         "cursor": cursor,
     });
     exchange.respond(200, &[], page.to_string().as_bytes());
