@@ -51,7 +51,7 @@ use tokio::{
 };
 
 use self::{
-    api_types::{Draining, ReloadQuery, Reloaded},
+    api_types::{Draining, ReloadQuery, Reloaded, UnknownSummary},
     auth::Auth,
     error::ApiError,
     extract::Json,
@@ -282,6 +282,7 @@ impl Admin {
             .route("/readyz", get(readyz))
             .route("/startupz", get(startupz))
             .route("/metrics", get(metrics))
+            .route("/unknown-count", get(unknown_count))
             .route("/openapi.json", get(async || Json(&*openapi::DOCUMENT)))
             .method_not_allowed_fallback(method_not_allowed)
             .fallback_service(authenticated)
@@ -351,6 +352,11 @@ async fn metrics(
         .await
         .map_err(|_| ApiError::internal("The metrics cannot be encoded. See the oncegate log."))?;
     Ok(([(header::CONTENT_TYPE, content_type)], body))
+}
+
+/// Returns the periodic count, because a request without a token must cause no read of the store.
+async fn unknown_count(State(admin): State<Arc<Admin>>) -> Json<UnknownSummary> {
+    Json(admin.unknown.get().into())
 }
 
 async fn drain(

@@ -3,7 +3,7 @@
 //! `docs/reference/admin-api.md` describes each member. Timestamps are RFC 3339 in UTC. The
 //! comments on a type that derives `JsonSchema` appear in `GET /openapi.json`.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use oncegate_core::idempotency::{protocol::operator, record::UnknownReasonKind};
 use schemars::JsonSchema;
@@ -13,6 +13,7 @@ use strum::VariantNames;
 
 use super::age::Age;
 pub(crate) use crate::store::backend::listing::MAX_PAGE_SIZE;
+use crate::store::checks::unresolved::{UnknownCount, UnknownTotals};
 
 /// The longest `reason`, which is text for the audit log.
 pub(super) const MAX_REASON_CHARS: usize = 500;
@@ -33,9 +34,47 @@ pub(crate) struct Reloaded {
     pub(crate) changes: Vec<String>,
     pub(crate) needs_restart: Vec<String>,
     /// The names of the instances that still run other routes, unless they are draining.
-    #[serde(default)]
     pub(crate) other_instances: Vec<String>,
     pub(crate) warnings: Vec<String>,
+}
+
+/// The response to `GET /unknown-count`. It has the totals of the gauges `oncegate_unknown_*`.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub(crate) struct UnknownSummary {
+    records: u32,
+    expiring_records: u32,
+    unreadable_records: u32,
+    oldest_age_seconds: u64,
+    earliest_expiry_seconds: u64,
+    index_complete: bool,
+}
+
+impl From<UnknownCount> for UnknownSummary {
+    fn from(count: UnknownCount) -> Self {
+        Self {
+            records: count.totals.count,
+            expiring_records: count.totals.expiring,
+            unreadable_records: count.unreadable,
+            oldest_age_seconds: count.totals.oldest_age.as_secs(),
+            earliest_expiry_seconds: count.totals.earliest_expiry.as_secs(),
+            index_complete: count.is_complete,
+        }
+    }
+}
+
+impl From<UnknownSummary> for UnknownCount {
+    fn from(summary: UnknownSummary) -> Self {
+        Self {
+            totals: UnknownTotals {
+                count: summary.records,
+                expiring: summary.expiring_records,
+                oldest_age: Duration::from_secs(summary.oldest_age_seconds),
+                earliest_expiry: Duration::from_secs(summary.earliest_expiry_seconds),
+            },
+            unreadable: summary.unreadable_records,
+            is_complete: summary.index_complete,
+        }
+    }
 }
 
 /// The response to `POST /drain`.
@@ -81,7 +120,6 @@ pub(crate) struct ListQuery {
 pub(crate) struct RecordPage {
     pub(crate) records: Vec<RecordInfo>,
     /// How many of the last `records` have the text of `search` only as a part of a reference or ID.
-    #[serde(default)]
     pub(crate) partial_matches: usize,
     /// How many records were read for this page, including those that did not match.
     pub(crate) scanned: usize,

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::api_types::{
     Comparison, Draining, PurgePage, PurgeRequest, RecordDetails, RecordPage, Reindexed,
-    ReleaseRequest, Reloaded, ResolveRequest, StateChange,
+    ReleaseRequest, Reloaded, ResolveRequest, StateChange, UnknownSummary,
 };
 use crate::report::Report;
 
@@ -21,7 +21,14 @@ pub(super) static DOCUMENT: LazyLock<Value> = LazyLock::new(|| {
 
     let mut responses = settings.for_serialize().into_generator();
     responses.subschema_for::<(RecordPage, RecordDetails, StateChange, PurgePage)>();
-    responses.subschema_for::<(Comparison, Draining, Reindexed, Reloaded, Report)>();
+    responses.subschema_for::<(
+        Comparison,
+        Draining,
+        Reindexed,
+        Reloaded,
+        Report,
+        UnknownSummary,
+    )>();
 
     let mut document: Value =
         serde_json::from_str(include_str!("openapi.json")).expect("the embedded file is JSON");

@@ -17,7 +17,7 @@ use oncegate_core::idempotency::{
 use super::{certificates, fd_limit};
 pub(crate) use crate::store::{
     backend::finding::{CheckStatus, Finding},
-    checks::unresolved::{MAX_PAUSE, UnknownCount, UnknownTotals},
+    checks::unresolved::{MAX_PAUSE, UnknownCount},
 };
 use crate::{
     admin::token_file::{TokenFile, TokenFileError},

@@ -1,7 +1,5 @@
 //! `oncegate doctor`: checks a deployment's dependencies and prints the results.
 
-mod unknown_gauges;
-
 use std::{path::PathBuf, time::Duration};
 
 use anstyle::Style;
@@ -16,6 +14,7 @@ use super::{
     output::{self, Format, GREEN, RED, YELLOW},
 };
 use crate::{
+    admin::api_types::UnknownSummary,
     app::{
         doctor::{
             self, CheckResults, CheckStatus, FIX_STORE, Finding, MAX_PAUSE, run_checks, uncounted,
@@ -26,7 +25,7 @@ use crate::{
     http_client::{Limits, RequestError},
 };
 
-const READYZ_LIMITS: Limits = Limits {
+const LIMITS: Limits = Limits {
     timeout: Duration::from_secs(3),
     max_body_bytes: 64 << 10,
 };
@@ -129,7 +128,7 @@ struct Instance {
 impl Instance {
     async fn ask(listen: &str) -> Self {
         let address = admin_client::connect_address(listen);
-        let readiness = admin_client::get(&address, "/readyz", READYZ_LIMITS).await;
+        let readiness = admin_client::get(&address, "/readyz", LIMITS).await;
         Self { address, readiness }
     }
 }
@@ -158,9 +157,9 @@ async fn check_unknown_records(
         }
     }
 
-    Some(match unknown_gauges::fetch(address).await {
+    Some(match fetch_unknown_count(address).await {
         Ok(counted) => {
-            let mut finding = doctor::describe_unknown_count(counted, is_store_new);
+            let mut finding = doctor::describe_unknown_count(counted.into(), is_store_new);
             if finding.severity == CheckStatus::Ok {
                 finding.message += &format!(
                     " in the last count (every {} s or sooner)",
@@ -171,6 +170,19 @@ async fn check_unknown_records(
         }
         Err(cause) => uncounted(&cause, "see `oncegate keys list --state unknown`"),
     })
+}
+
+/// # Errors
+/// Returns a message for the operator. It causes only a warning, because a package runs the new
+/// `doctor` against the instance that it is about to replace.
+async fn fetch_unknown_count(address: &str) -> Result<UnknownSummary, String> {
+    const PATH: &str = "/unknown-count";
+
+    let response = admin_client::get(address, PATH, LIMITS).await;
+    let (status, text) = response.map_err(|error| admin_client::describe_error(address, &error))?;
+
+    serde_json::from_str(&text)
+        .map_err(|_| format!("{address} answered {PATH} with {status}, and without a count"))
 }
 
 fn check_readiness(instance: Instance, is_store_new: bool) -> Finding {

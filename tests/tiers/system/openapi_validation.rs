@@ -218,6 +218,7 @@ fn admin_document_is_valid_and_describes_real_responses() {
     let calls = [
         ("get", "/readyz", "", 200),
         ("get", "/startupz", "", 200),
+        ("get", "/unknown-count", "", 200),
         ("post", "/reload", "", 200),
         ("get", "/overview", "", 200),
         ("get", "/report", "", 200),

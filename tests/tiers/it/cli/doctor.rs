@@ -195,34 +195,17 @@ fn unknown_outcomes(config: &ProxyBuilder, address: &str) -> String {
     row(&doctor(&config.file()).1, "unknown outcomes")
 }
 
-/// On a busy machine, a debug build starts too slowly with so many routes. A server therefore
-/// repeats the series of an idle route. `benches/run doctor` has real ones.
 #[test]
-fn unknown_outcome_is_reported_among_thousands_of_routes() {
+fn unknown_outcome_is_reported_without_a_token() {
     let upstream = Upstream::start(execute_and_disconnect());
     let config = Proxy::builder(&upstream).route("name = 'idle'\npath = '/idle'");
     let proxy = config.start();
     assert_eq!(proxy.send(&Req::pay("k1")).idempotency_status(), "unknown");
     proxy.wait_until("the outcome is counted", || {
-        Scrape::fetch(&proxy).sum("oncegate_unknown_records") == 1.0
+        Req::get("/unknown-count").send(proxy.admin()).json()["records"] == 1
     });
 
-    let scrape = proxy.admin_get("/metrics").text();
-    let idle: String = scrape
-        .split_inclusive('\n')
-        .filter(|line| line.contains("route=\"idle\""))
-        .collect();
-    let metrics: String = (0..5000)
-        .map(|number| idle.replace("idle", &format!("idle-{number}")))
-        .chain([scrape])
-        .collect();
-    assert!(metrics.len() > 16 << 20, "{}", metrics.len());
-    let admin = Upstream::start(Script::on_request(move |exchange| {
-        let is_scrape = exchange.request.target == "/metrics";
-        exchange.respond(200, &[], if is_scrape { metrics.as_bytes() } else { b"" });
-    }));
-
-    let row = unknown_outcomes(&config, &admin.address().to_string());
+    let row = unknown_outcomes(&config, &proxy.admin_address());
     assert!(row.contains("\"1 unresolved, 0 near the end"), "{row}");
     assert!(row.contains("the first expires in 23h"), "{row}");
 }
@@ -250,7 +233,7 @@ fn unknown_outcomes_that_cannot_be_counted_get_a_warning_with_the_cause() {
         exchange.respond(503, &[], b"");
     }));
     let address = other_server.address().to_string();
-    expect(&config, &address, "answered /metrics with 503");
+    expect(&config, &address, "answered /unknown-count with 503");
 
     // The store of a killed instance is the most likely to have unknown outcomes.
     drop(proxy);
