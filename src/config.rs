@@ -61,7 +61,6 @@ use crate::{
     upstream,
 };
 
-/// Some editors start a UTF-8 file with this character, which is not part of the TOML.
 /// A valid configuration and its warnings.
 #[derive(Clone, Debug)]
 pub struct LoadedConfig {

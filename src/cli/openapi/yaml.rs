@@ -78,13 +78,16 @@ pub(super) fn parse(source: &str) -> Result<Value, String> {
     Ok(root)
 }
 
-/// Describes a mistake for which the parser gives a misleading error in the line `number`. It takes
-/// such a mistake for the start of a string, so the error can also follow in a later line.
-fn mistake_near(source: &str, number: usize) -> Option<String> {
-    let lines = (1..=number).zip(source.lines());
+/// Describes a comment or a no-break space that has caused the parser's error in `error_line`.
+///
+/// The parser takes either for the start of a string, and may fail only in the next line. After a
+/// comment of several lines at the top of the file, it fails later still.
+fn mistake_near(source: &str, error_line: usize) -> Option<String> {
+    let lines = (1..=error_line).zip(source.lines());
     let lines = Vec::from_iter(lines.filter(|(_, line)| !line.trim_ascii().is_empty()));
 
-    let mut suspects = lines.first().into_iter().chain(lines.iter().rev().take(2));
+    let last_two = lines.iter().rev().take(2);
+    let mut suspects = lines.first().into_iter().chain(last_two);
     suspects.find_map(|(number, line)| Some(format!("{number}:1: {}", mistake_in(line)?)))
 }
 
@@ -93,6 +96,7 @@ fn mistake_in(text: &str) -> Option<&'static str> {
     // A path such as `/*` has no whitespace after it.
     static COMMENT: LazyLock<Regex> =
         LazyLock::new(|| Regex::new(r"^\s*(//|/\*\**(\s|$))").expect("the pattern is valid"));
+    // It is a mistake only in the indentation, or directly after a key.
     static NO_BREAK_SPACE: LazyLock<Regex> = LazyLock::new(|| {
         Regex::new(r#"^([ -]*|[^\s:]*:| +[^\s:]+: *)\xA0"#).expect("the pattern is valid")
     });

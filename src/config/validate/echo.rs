@@ -78,12 +78,9 @@ pub(super) fn check_when(
     for (route, section) in routes.iter().zip(&file.routes) {
         // The routes of one path can all overlap, so they are compared only for a field that is
         // echoed somewhere.
-        let mut when = route.matcher.when.iter();
-        if !when.any(|condition| {
-            echoes
-                .iter()
-                .any(|echo| may_read(&condition.expanded().field, echo))
-        }) {
+        let when = route.matcher.when.iter();
+        let mut fields = when.map(|condition| &condition.expanded().field);
+        if !fields.any(|field| echoes.iter().any(|echo| may_read(field, echo))) {
             continue;
         }
 

@@ -179,8 +179,8 @@ pub(super) async fn look_up(
 /// Returns whether the client understands the lookup's errors. A lookup by POST to the operation's
 /// own URL reports them as the operation would.
 ///
-/// A client of another URL could take an error inside a 200 for a success, and a client that cancels
-/// for the result of an execution.
+/// A client of another URL could take an error inside a 200 for a success. A client that cancels
+/// could take it for the result of an execution.
 fn shares_errors(context: &RequestContext, settings: &ForwardAuth) -> bool {
     settings.body.is_some()
         && context.cancel == CancelHeader::Absent
@@ -209,16 +209,7 @@ async fn without_identity(
     };
     let error = queue.run(find_error).await?;
 
-    // GraphQL sets a field to `null` whether its resolver has refused the caller or failed, so a
-    // named failure overrides the signs of a logout.
-    let logout = logged_out_cause(&response.head, &response.body, settings);
-    let refusal = match error {
-        Some(LookupError::Failure) => None,
-        Some(LookupError::Refusal) if status.is_success() => {
-            logout.or(Some("matched outcome.release_if"))
-        }
-        Some(LookupError::Refusal | LookupError::Unspecified) | None => logout,
-    };
+    let refusal = refusal_cause(&response, error, settings);
     let cause = match refusal {
         Some(phrase) => Fault::CallerUnknown.because(phrase),
         None => Fault::of_reported_error(status).because("reported an error"),
@@ -226,8 +217,12 @@ async fn without_identity(
     let cause = cause.about(LookupKind::ForwardAuth);
 
     if error.is_none() || !shares_errors(context, settings) {
-        let logged_out = || response.into_logged_out(&route.name, &settings.request, cause);
-        return Ok(refusal.is_some().then(logged_out).map(Lookup::LoggedOut));
+        if refusal.is_none() {
+            return Ok(None);
+        }
+
+        let logged_out = response.into_logged_out(&route.name, &settings.request, cause);
+        return Ok(Some(Lookup::LoggedOut(logged_out)));
     }
 
     // A mistake in the template may get the same error as an expired session.
@@ -240,6 +235,25 @@ async fn without_identity(
         );
     }
     Ok(Some(Lookup::Denied(Box::new(response), cause)))
+}
+
+/// Returns how a `response` without an ID refuses the caller, or `None` if the lookup has failed.
+fn refusal_cause(
+    response: &AuthResponse,
+    error: Option<LookupError>,
+    settings: &ForwardAuth,
+) -> Option<&'static str> {
+    let logout = logged_out_cause(&response.head, &response.body, settings);
+
+    match error {
+        // GraphQL sets a field to `null` whether its resolver has refused the caller or failed, so
+        // a named failure overrides the signs of a logout.
+        Some(LookupError::Failure) => None,
+        Some(LookupError::Refusal) if response.status().is_success() => {
+            logout.or(Some("matched outcome.release_if"))
+        }
+        Some(LookupError::Refusal | LookupError::Unspecified) | None => logout,
+    }
 }
 
 /// Applies the route's conditions to the response to a lookup by POST. A redirect reports no error,

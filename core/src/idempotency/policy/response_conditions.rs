@@ -361,15 +361,18 @@ impl Policy {
     /// precedence as for an operation. A negated one names no error, and would hold for any response
     /// but an event's acknowledgement.
     pub fn error_of_lookup(&self, response: ResponseFields<'_>) -> Option<LookupError> {
-        let holds = |one: &&Condition| !one.is_negated() && response.test(one) == Truth::True;
-        let unknown = Vec::from_iter(self.unknown_if.iter().filter(holds));
+        let holds = |one: &Condition| !one.is_negated() && response.test(one) == Truth::True;
+        let has_value = |one: &&Condition| one.test != Test::Present;
+        let is_bare = |one: &&Condition| !has_value(one);
 
-        if unknown.iter().any(|one| one.test != Test::Present) {
+        if self.unknown_if.iter().filter(has_value).any(holds) {
             Some(LookupError::Failure)
-        } else if self.release_if.iter().any(|one| holds(&one)) {
+        } else if self.release_if.iter().any(holds) {
             Some(LookupError::Refusal)
+        } else if self.unknown_if.iter().filter(is_bare).any(holds) {
+            Some(LookupError::Unspecified)
         } else {
-            (!unknown.is_empty()).then_some(LookupError::Unspecified)
+            None
         }
     }
 

@@ -61,11 +61,12 @@ pub(crate) async fn look_up_stranger(
     let (mut head, ()) = Request::new(()).into_parts();
     head.method = endpoint.method.clone();
     head.uri = endpoint.target.clone().into();
+    let prefers_graphql = false;
     for settings in &routes {
         for name in &settings.headers {
             head.headers.try_insert(name, token.parse()?)?;
         }
-        negotiate_body(&mut head, settings, false)?;
+        negotiate_body(&mut head, settings, prefers_graphql)?;
     }
     for &name in more_headers {
         head.headers.try_insert(name, token.parse()?)?;
