@@ -343,10 +343,8 @@ impl RouteTable {
             };
             matcher.path.expanded().matches(path, matcher.case())
         };
-        let matches_host = |matcher: &Matcher| match &matcher.host {
-            Some(pattern) => pattern
-                .expanded()
-                .matches(host.get_or_init(|| self.host_of(authority))),
+        let matches_host = |matcher: &Matcher| match matcher.expanded_host() {
+            Some(pattern) => pattern.matches(host.get_or_init(|| self.host_of(authority))),
             None => true,
         };
 

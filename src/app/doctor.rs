@@ -225,11 +225,7 @@ async fn check_forward_auth(settings: &Settings) -> Vec<Finding> {
         if let Some(auth) = &route.policy.scope.forward_auth
             && route.policy.mode != Mode::Off
         {
-            let pattern = route
-                .matcher
-                .host
-                .as_ref()
-                .map(|host| host.expanded().to_string());
+            let pattern = route.matcher.expanded_host().map(ToString::to_string);
             let host = pattern
                 .filter(|host| !host.starts_with('*'))
                 .or_else(|| public_origin.map(|origin| origin.authority.to_string()));

@@ -5,7 +5,6 @@ use std::time::Duration;
 use http::{HeaderMap, Response, StatusCode, request::Parts};
 use oncegate_core::idempotency::{
     HeaderList, NotStored, Overload, Policy, Rejection, UnknownReason, WallMillis,
-    policy::Written,
     policy::{OnUnknown, json_template::JsonTemplate},
     protocol::rejection::retry_after,
 };
@@ -298,13 +297,8 @@ fn response_truncated(
 impl RequestContext {
     /// Serializes `problem` for this request's client and route.
     pub(super) fn problem_response(&self, problem: Problem) -> Response<Body> {
-        let error_json = self
-            .route()
-            .policy
-            .error_json
-            .as_ref()
-            .map(Written::expanded);
-        problem.into_response(self.problem_format(), error_json, &self.config.settings)
+        let settings = &self.config.settings;
+        problem.into_response(self.problem_format(), self.error_json(), settings)
     }
 
     pub(super) fn problem_reply(
@@ -313,15 +307,12 @@ impl RequestContext {
         upload: &mut impl Upload,
         access: &mut AccessLog,
     ) -> impl Future<Output = Reply> {
-        let (request, error_json) = (
-            &self.inbound.parts,
-            self.route()
-                .policy
-                .error_json
-                .as_ref()
-                .map(Written::expanded),
-        );
+        let (request, error_json) = (&self.inbound.parts, self.error_json());
         problem_reply(problem, &self.config, error_json, request, upload, access)
+    }
+
+    fn error_json(&self) -> Option<&JsonTemplate> {
+        Some(self.route().policy.error_json.as_ref()?.expanded())
     }
 }
 

@@ -304,7 +304,7 @@ fn describe_requests(route: &Route) -> String {
     }
     if route.is_conditional() {
         text += " when ";
-        text += &sorted(matcher.when.iter().map(Written::expanded)).join(" and ");
+        text += &sorted(matcher.expanded_when()).join(" and ");
     }
     text
 }

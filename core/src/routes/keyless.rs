@@ -12,8 +12,8 @@ impl Route {
     /// Returns whether this is a keyless route: its `when` requires that a field is absent, and
     /// `request-hash` is its only key source.
     pub fn is_keyless(&self) -> bool {
-        let mut when = self.matcher.when.iter();
-        when.any(|condition| condition.expanded().test == Test::Absent)
+        let mut when = self.matcher.expanded_when();
+        when.any(|condition| condition.test == Test::Absent)
             && self.policy.key.has_only_request_hash()
     }
 
@@ -23,10 +23,8 @@ impl Route {
     /// has no fields, so it never is.
     pub fn possible_key_sources<'r>(&self, other: &'r Self) -> Vec<&'r KeySource> {
         let is_ruled_out = |source: &KeySource| {
-            self.matcher.when.iter().any(|condition| {
-                condition.expanded().test == Test::Absent
-                    && source.fields().contains(&condition.expanded().field)
-            })
+            let mut when = self.matcher.expanded_when();
+            when.any(|one| one.test == Test::Absent && source.fields().contains(&one.field))
         };
 
         let sources = other.policy.key.sources.iter();

@@ -15,7 +15,7 @@ use http::Method;
 pub(super) use self::groups::Groups;
 use self::index::Index;
 use super::{HostPattern, Matcher, Route, RouteTable};
-use crate::idempotency::policy::{Written, condition::Condition};
+use crate::idempotency::policy::condition::Condition;
 
 /// Whether any request can get a route.
 #[derive(Debug)]
@@ -176,54 +176,39 @@ impl Matcher {
     /// requirements of each, so one can supply the host, and the other a condition.
     fn covers(&self, both: [&Self; 2]) -> bool {
         let covers_host = |ours: &HostPattern| {
-            let mut hosts = both
-                .iter()
-                .filter_map(|other| other.host.as_ref().map(Written::expanded));
+            let mut hosts = both.iter().filter_map(|other| other.expanded_host());
             hosts.any(|theirs| ours.covers(theirs))
         };
 
         // If `other` ignores case, `self` must too, or it would miss some of the paths that `other`
         // matches.
         let covers_path = |other: &Self| {
-            (self.ignore_case || !other.ignore_case)
-                && self
-                    .path
-                    .expanded()
-                    .covers(other.path.expanded(), self.case())
+            let (ours, theirs) = (self.path.expanded(), other.path.expanded());
+            (self.ignore_case || !other.ignore_case) && ours.covers(theirs, self.case())
         };
 
         let is_implied = |ours: &Condition| {
-            let mut conditions = both.iter().flat_map(|other| &other.when);
-            conditions.any(|theirs| theirs.expanded().implies(ours))
+            let mut conditions = both.iter().flat_map(|other| other.expanded_when());
+            conditions.any(|theirs| theirs.implies(ours))
         };
 
-        self.host
-            .as_ref()
-            .map(Written::expanded)
-            .is_none_or(covers_host)
+        self.expanded_host().is_none_or(covers_host)
             && both.into_iter().any(covers_path)
-            && self.when.iter().map(Written::expanded).all(is_implied)
+            && self.expanded_when().all(is_implied)
     }
 
     fn overlaps(&self, other: &Self) -> bool {
-        let hosts_overlap = match (&self.host, &other.host) {
-            (Some(ours), Some(theirs)) => {
-                ours.expanded().covers(theirs.expanded())
-                    || theirs.expanded().covers(ours.expanded())
-            }
+        let hosts_overlap = match (self.expanded_host(), other.expanded_host()) {
+            (Some(ours), Some(theirs)) => ours.covers(theirs) || theirs.covers(ours),
             (None, _) | (_, None) => true,
         };
 
-        let is_contradicted = |ours: &Written<Condition>| {
-            other
-                .when
-                .iter()
-                .any(|theirs| ours.expanded().contradicts(theirs.expanded()))
-        };
+        let is_contradicted =
+            |ours: &Condition| other.expanded_when().any(|theirs| ours.contradicts(theirs));
 
         hosts_overlap
             && self.path.expanded().overlaps(other.path.expanded())
-            && !self.when.iter().any(is_contradicted)
+            && !self.expanded_when().any(is_contradicted)
     }
 }
 

@@ -79,6 +79,16 @@ impl Matcher {
         }
     }
 
+    /// Returns the host pattern, which may hold a secret.
+    pub fn expanded_host(&self) -> Option<&HostPattern> {
+        self.host.as_ref().map(Written::expanded)
+    }
+
+    /// Returns the conditions, which may hold secrets.
+    pub fn expanded_when(&self) -> impl Iterator<Item = &Condition> {
+        self.when.iter().map(Written::expanded)
+    }
+
     pub(super) fn case(&self) -> Case {
         if self.ignore_case {
             Case::Ignored
@@ -135,11 +145,7 @@ impl Route {
 
     /// Returns every field of a request that the route uses.
     pub(super) fn fields(&self, body: &[u8]) -> impl Iterator<Item = Cow<'_, FieldSource>> {
-        let when = self
-            .matcher
-            .when
-            .iter()
-            .map(|condition| &condition.expanded().field);
+        let when = self.matcher.expanded_when().map(|one| &one.field);
         let admission = when.chain(self.policy.key.fields());
         admission
             .map(Cow::Borrowed)
@@ -276,11 +282,8 @@ impl Route {
 
     /// Compares routes by the order in which they are tried. The lesser is tried first.
     pub(super) fn compare_order(&self, other: &Self) -> Ordering {
-        let more_specific_first = other
-            .matcher
-            .path
-            .expanded()
-            .compare_specificity(self.matcher.path.expanded());
+        let (ours, theirs) = (self.matcher.path.expanded(), other.matcher.path.expanded());
+        let more_specific_first = theirs.compare_specificity(ours);
 
         // `true` is greater than `false`, so the operands are swapped to put a route with `when`
         // first.

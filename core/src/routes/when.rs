@@ -27,7 +27,7 @@ use std::{
     sync::{Arc, LazyLock},
 };
 
-use super::{Candidates, Route, Routed};
+use super::{Candidates, Matcher, Route, Routed};
 use crate::idempotency::{
     Admission, FieldSource, InvalidRequest, Message, PassthroughReason, Rejection, RequestHead,
     message::{
@@ -79,7 +79,7 @@ struct Evaluator<'r> {
 
 impl<'r> Evaluator<'r> {
     fn new<'c>(
-        conditions: impl Iterator<Item = &'c Written<Condition>>,
+        conditions: impl Iterator<Item = &'c Condition>,
         head: &'r RequestHead<'r>,
         fields: &'r Fields<'r>,
         is_body_read: bool,
@@ -88,17 +88,15 @@ impl<'r> Evaluator<'r> {
         // the conditions in the other are false and not undecided, so this is determined first.
         // No error shows that the body was parsed. So do `Ambiguous` (a repeated field) and
         // `DependsOnDtd` (an XML DTD could change it), which concern one field and not the body.
-        let was_parsed = |condition: &Written<Condition>| {
+        let was_parsed = |condition: &Condition| {
             matches!(
-                condition
-                    .expanded()
-                    .error_for(fields.get(&condition.expanded().field)),
+                condition.error_for(fields.get(&condition.field)),
                 None | Some(ExtractError::Ambiguous | ExtractError::DependsOnDtd)
             )
         };
         let is_body_parsed = is_body_read
             && conditions
-                .filter(|condition| condition.expanded().field.reads_body())
+                .filter(|condition| condition.field.reads_body())
                 .any(was_parsed);
 
         Self {
@@ -263,11 +261,12 @@ pub(super) fn select<'t>(
     head: &RequestHead<'_>,
     body: Option<&Fields<'_>>,
 ) -> Routed<'t> {
-    let conditions = || candidates.iter().flat_map(|route| &route.matcher.when);
+    let matchers = || candidates.iter().map(|route| &route.matcher);
+    let conditions = || matchers().flat_map(Matcher::expanded_when);
     let fields = match body {
         Some(fields) => fields,
         None => {
-            let fields = conditions().map(|condition| &condition.expanded().field);
+            let fields = conditions().map(|condition| &condition.field);
             &Fields::read(
                 &Message::request(head, b""),
                 fields.filter(|field| !field.reads_body()),
@@ -364,10 +363,10 @@ fn admit_undecided<'t>(
 }
 
 fn largest_body_limit(routes: &[&Arc<Route>]) -> Option<u64> {
-    let reads_body = |condition: &Written<Condition>| condition.expanded().field.reads_body();
+    let reads_body = |condition: &Condition| condition.field.reads_body();
     routes
         .iter()
-        .filter(|route| route.matcher.when.iter().any(reads_body))
+        .filter(|route| route.matcher.expanded_when().any(reads_body))
         .map(|route| route.policy.max_request_body)
         .max()
 }

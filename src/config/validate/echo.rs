@@ -78,8 +78,7 @@ pub(super) fn check_when(
     for (route, section) in routes.iter().zip(&file.routes) {
         // The routes of one path can all overlap, so they are compared only for a field that is
         // echoed somewhere.
-        let when = route.matcher.when.iter();
-        let mut fields = when.map(|condition| &condition.expanded().field);
+        let mut fields = route.matcher.expanded_when().map(|one| &one.field);
         if !fields.any(|field| echoes.iter().any(|echo| may_read(field, echo))) {
             continue;
         }

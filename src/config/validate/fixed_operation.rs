@@ -75,11 +75,9 @@ impl<'a> Selectors<'a> {
             FieldSource::Body => false,
         };
 
-        let when = when
-            .iter()
-            .filter(|one| !is_credential(&one.expanded().field));
+        let when = when.iter().map(Written::expanded);
         Self {
-            when: when.map(Written::expanded).collect(),
+            when: when.filter(|one| !is_credential(&one.field)).collect(),
             policy,
         }
     }

@@ -92,17 +92,14 @@ impl Matcher {
             }
         }
 
-        let labels = self
-            .host
-            .iter()
-            .flat_map(|host| host.expanded().labels_from_right());
-        for (position, text) in labels.enumerate() {
+        let labels = self.expanded_host().map(|host| host.labels_from_right());
+        for (position, text) in labels.into_iter().flatten().enumerate() {
             require(Place::Label(position), text);
         }
 
-        for condition in &self.when {
-            let field = Field(&condition.expanded().field);
-            match &condition.expanded().test {
+        for condition in self.expanded_when() {
+            let field = Field(&condition.field);
+            match &condition.test {
                 Test::Equals(value) => require(Place::Value(field), value),
                 Test::Matches(pattern) => require(Place::Pattern(field), pattern.as_str()),
                 Test::Present | Test::Absent => require(Place::Presence(field), ""),

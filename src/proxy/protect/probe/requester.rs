@@ -58,8 +58,8 @@ fn selects_data(policy: &Policy, name: &HeaderName) -> bool {
 
 /// Returns whether the route's `when` tests the header `name`, which may then name the operation.
 fn selects_route(route: &Route, name: &HeaderName) -> bool {
-    let mut conditions = route.matcher.when.iter();
-    conditions.any(|one| matches!(&one.expanded().field, FieldSource::Header(own) if own == name))
+    let mut conditions = route.matcher.expanded_when();
+    conditions.any(|one| matches!(&one.field, FieldSource::Header(own) if own == name))
 }
 
 pub(super) struct Requester<'a> {

@@ -85,11 +85,10 @@ impl Subject {
                     let since = verdict::since(attempt.started_at);
                     Some(timestamp::rfc3339_seconds(since))
                 }
-                Placeholder::Parameter(name) => route
-                    .matcher
-                    .path
-                    .expanded()
-                    .parameter(name, head.uri.path()),
+                Placeholder::Parameter(name) => {
+                    let template = route.matcher.path.expanded();
+                    template.parameter(name, head.uri.path())
+                }
                 Placeholder::Field(field) => {
                     let value = fields.get(field);
                     if value.is_some_and(|value| value.is_literal) {
