@@ -295,10 +295,17 @@ async fn await_response(
         }
     };
 
+    let status = result.as_ref().ok().map(|sent| sent.response.status());
+    let (metrics, elapsed) = (
+        context.config.route_metrics(context.route()),
+        started.elapsed(),
+    );
+    metrics.upstream.get(status.into()).observe(elapsed);
+    access.timings.upstream += elapsed;
+
     match result {
         Ok(Received { response, .. }) => {
             span.end_with_status(response.status());
-            access.record_upstream_call(Some(response.status()), started.elapsed());
 
             let log = access.call_log();
             let response = response.map(|body| stream_to_client(context, body, progress, log));
@@ -309,7 +316,6 @@ async fn await_response(
         }
         Err(reason) => {
             span.end_with_error(reason.label());
-            access.record_upstream_call(None, started.elapsed());
 
             let outcome = reason.forward_outcome(&progress);
             let response = problem_response(context, reason, &progress, access);

@@ -26,6 +26,7 @@ use oncegate_core::{
     },
     routes::Route,
 };
+use tokio::time::Instant;
 
 use self::{
     client::{AbortOnDisconnect, ClientConnection, HalfCloseGrace},
@@ -46,6 +47,7 @@ pub(crate) struct RequestContext {
     pub(super) config: Arc<ConfigSnapshot>,
     pub(super) client: Arc<dyn ClientConnection>,
     pub(super) inbound: Arc<InboundHead>,
+    pub(super) arrived: Instant,
     /// The request's `Idempotency-Cancel` header, which has been removed from `inbound`.
     pub(super) cancel: CancelHeader,
     /// The format of a problem, once [`Self::take_outbound_head`] has taken the headers.
@@ -114,6 +116,7 @@ impl RequestContext {
             config,
             client,
             inbound,
+            arrived: Instant::now(),
             cancel,
             kept_problem_format: None,
             last_address: LastAddress::default(),

@@ -20,7 +20,6 @@ use tokio::net::UnixListener;
 
 use super::{
     ConfigSnapshot, ListenAddress, Proxy, Settings,
-    access_log::AccessLog,
     reply::cors,
     request::{
         RequestContext,
@@ -120,10 +119,6 @@ impl Fixture {
             &config.settings.namespace,
             &proxy.hash_key,
         )
-    }
-
-    pub(super) fn access_log(&self) -> AccessLog {
-        AccessLog::new(&Request::new(()), &self.context.proxy, None)
     }
 
     /// Waits for the executions and background writes, as a shutdown does.

@@ -17,7 +17,7 @@ use oncegate_core::{
 use self::admit::{Admitted, admit, has_enforced_key, is_enforced, is_rejected_with_key_required};
 use super::{
     ConfigSnapshot, Proxy,
-    access_log::AccessLog,
+    access_log::{AccessLog, Emitter},
     body::{self, Body, Resumed, Upload},
     error::{ProxyError, problem_reply},
     matching::Queue,
@@ -129,7 +129,7 @@ pub(crate) async fn respond(
     access.upstream = Some(context.last_address.clone());
 
     // A request that is passed through is counted only if it appears to have a key.
-    let has_key = access.is_counted();
+    let has_key = access.recent_answers.is_some();
     let observations = &context.proxy.observations;
     observations.record_request(&context, &admission, has_key);
 
@@ -177,7 +177,7 @@ pub(crate) async fn respond(
         Admission::Passthrough(reason) => {
             if reason == PassthroughReason::NoCaller {
                 access.set_no_caller();
-            } else if has_key || AccessLog::is_enabled() {
+            } else if has_key || Emitter::is_enabled() {
                 access.cause = Some(cause::unprotected(reason, &context, has_key));
             }
 
@@ -245,7 +245,7 @@ async fn finish_unrouted(
         return reply.response;
     };
 
-    access.set_admission(&route, config, &request.headers, &admission);
+    access.recent_answers = admit::recent_answers(config, &route, &admission, &request.headers);
     if is_enforced(&route, &admission) {
         add_idempotency_status(&mut reply, request, access);
     }

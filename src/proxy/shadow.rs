@@ -222,7 +222,7 @@ async fn start_observer(
         config: Arc::clone(&context.config),
         inbound: Arc::clone(&context.inbound),
         route: Arc::clone(route),
-        request_id: access.request_id().map(str::to_owned),
+        request_id: access.client_ids.request_id.clone(),
     };
     tokio::spawn(async move {
         observer.run(request, forwarded).await;

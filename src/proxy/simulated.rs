@@ -14,11 +14,14 @@ use super::{
     error,
     reply::{
         Reply,
-        problem::{Problem, detail::ClientKey},
+        problem::{Problem, cause, detail::ClientKey},
     },
     request::RequestContext,
 };
-use crate::{answer::IdempotencyStatus, telemetry::timestamp};
+use crate::{
+    answer::{IdempotencyStatus, ProblemType},
+    telemetry::timestamp,
+};
 
 /// The response header with the status that the simulated error would have.
 ///
@@ -52,7 +55,11 @@ pub(super) async fn reply(
     *response.status_mut() = StatusCode::BAD_REQUEST;
     response.headers_mut().insert(SIMULATED_STATUS, status);
 
-    access.set_simulated();
+    // This is neither an unknown outcome nor a client's fault, so the report leaves it out.
+    access.recent_answers = None;
+    access.problem = Some(ProblemType::CancelUnsupported);
+    access.cause = Some(cause::DRILL);
+
     discard_upload(request, upload, UnreadBody::Drain, response.headers_mut()).await;
     Reply {
         response,

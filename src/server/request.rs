@@ -26,7 +26,7 @@ use crate::{
     BoxError,
     proxy::{
         Proxy,
-        access_log::AccessLog,
+        access_log::Emitter,
         body::{Body, CheckedBody},
         reply, service,
     },
@@ -36,7 +36,7 @@ use crate::{
 /// Keeps a request active for the access log, connection timeouts and shutdown until its response
 /// has been sent.
 struct RequestGuard {
-    access: AccessLog,
+    log: Emitter,
     active: ActiveRequest,
     shutdown: Shutdown,
     /// Makes a graceful shutdown wait for the request.
@@ -46,8 +46,8 @@ struct RequestGuard {
 impl Drop for RequestGuard {
     fn drop(&mut self) {
         // hyper drops an unanswered request if its client resets the stream or the connection.
-        if !self.access.has_response() && self.shutdown.phase() < Phase::GraceExpired {
-            self.access.client_closed = true;
+        if !self.log.has_response() && self.shutdown.phase() < Phase::GraceExpired {
+            self.log.client_closed = true;
         }
     }
 }
@@ -64,7 +64,7 @@ pub(super) fn handle(
     let has_http1_body = version != Version::HTTP_2 && !request.body().is_end_stream();
     let upload_guard = has_http1_body.then(|| active.begin_upload());
     let mut guard = RequestGuard {
-        access: AccessLog::new(&request, &proxy, client.peer),
+        log: Emitter::new(&request, &proxy, client.peer),
         active,
         shutdown: proxy.shutdown.clone(),
         _running: proxy.requests.token(),
@@ -78,7 +78,7 @@ pub(super) fn handle(
 
     // This is an async block, because an `async fn` would store its arguments twice.
     Box::pin(async move {
-        let mut response = service::respond(prepared, &mut guard.access).await;
+        let mut response = service::respond(prepared, &mut guard.log.access).await;
         if let Some(cors) = cors {
             cors.apply(&mut response);
         }
@@ -137,15 +137,15 @@ impl Delivery {
             // reset. `connection::http1` restores the normal close once the whole body is sent.
             self.client.socket.reset_on_close();
         }
-        guard.access.record_response(response.status());
-        if guard.access.is_counted() || AccessLog::is_enabled() {
-            guard.access.client_closed = self.client.has_closed();
+        guard.log.record_response(response.status());
+        if guard.log.access.recent_answers.is_some() || Emitter::is_enabled() {
+            guard.log.client_closed = self.client.has_closed();
         }
 
         // The memory budget may shed a protected response only if the client can tell. For a
         // close-delimited body, that takes a TCP reset, which a Unix socket does not have.
         let can_signal_abort = self.client.peer.is_some() || !is_close_delimited;
-        let backlog = if guard.access.is_protected() && can_signal_abort {
+        let backlog = if guard.log.is_protected() && can_signal_abort {
             let backlogs = Arc::clone(&self.client.backlogs);
             Some(BacklogTracker::start(backlogs, &response))
         } else {
@@ -221,7 +221,7 @@ impl http_body::Body for GuardedBody {
         match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
             Some(Ok(frame)) => {
                 let length = frame.data_ref().map_or(0, Bytes::len);
-                self.guard.access.record_body_bytes(length);
+                self.guard.log.bytes += length as u64;
 
                 let frame = match &mut self.backlog {
                     Some(backlog) => frame.map_data(|data| backlog.track(data)),

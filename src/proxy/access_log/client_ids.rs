@@ -15,7 +15,7 @@ const MAX_REQUEST_ID_LENGTH: usize = 128;
 /// A shorter value of a header that the route does not read, such as `X-Idempotent: 1`, is no key.
 const MIN_UNREAD_KEY_LENGTH: usize = 8;
 
-pub(super) fn has_client_ids(headers: &HeaderMap) -> bool {
+fn has_client_ids(headers: &HeaderMap) -> bool {
     // One pass over the names that are present is cheaper than two lookups.
     headers
         .keys()
@@ -24,13 +24,16 @@ pub(super) fn has_client_ids(headers: &HeaderMap) -> bool {
 
 /// The IDs that a client has sent. Each is `None` if it is missing, invalid or not safe to log.
 #[derive(Debug, Default)]
-pub(super) struct ClientIds {
-    pub(super) request_id: Option<String>,
-    pub(super) trace: Option<TraceContext>,
+pub(crate) struct ClientIds {
+    pub(crate) request_id: Option<String>,
+    pub(crate) trace: Option<TraceContext>,
 }
 
 impl ClientIds {
-    pub(super) fn loggable(rules: &KeyRules, request: &Parts, admission: &Admission) -> Self {
+    pub(crate) fn loggable(rules: &KeyRules, request: &Parts, admission: &Admission) -> Self {
+        if !has_client_ids(&request.headers) {
+            return Self::default();
+        }
         let Some(keys) = sent_keys(rules, request, admission) else {
             // Either ID could reveal a key that is not known.
             return Self::default();

@@ -550,7 +550,7 @@ mod tests {
 
     async fn claim_and_execute(fixture: &Fixture) -> Result<Executed, ProxyError> {
         let guard = Box::new(registered(fixture).await);
-        let access = &mut fixture.access_log();
+        let access = &mut AccessLog::default();
         execute(&operation(fixture), guard, Destination::Any, None, access).await
     }
 
@@ -696,7 +696,7 @@ mod tests {
                 guard,
                 Destination::Any,
                 None,
-                &mut fixture.access_log(),
+                &mut AccessLog::default(),
             )
             .await
         };

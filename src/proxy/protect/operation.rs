@@ -185,7 +185,7 @@ fn collect_details(
 
     Arc::new(RequestDetails {
         method,
-        request_id: access.request_id().map(str::to_owned),
+        request_id: access.client_ids.request_id.clone(),
         trace_id: access.trace_id().map(|id| id.0),
         references: References::Plain(references.into_iter().chain(kept_path).collect()),
         stamp,
@@ -224,7 +224,7 @@ pub(super) mod tests {
     async fn read<'a>(fixture: &'a Fixture, route: &'a Arc<Route>) -> Operation<'a> {
         let body = body::full(Bytes::from_static(br#"{"id":1}"#));
         let upload = &mut CheckedBody::new(body, Version::HTTP_11);
-        let (request, access) = (fixture.identified(route), &mut fixture.access_log());
+        let (request, access) = (fixture.identified(route), &mut AccessLog::default());
 
         let operation = Operation::read(&fixture.context, route, request, upload, None, access);
         operation.await.unwrap()

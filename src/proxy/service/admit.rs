@@ -13,6 +13,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use http::HeaderMap;
 use oncegate_core::{
     idempotency::{
         Admission, CancelHeader, Fingerprint, Message, PassthroughReason, Rejection,
@@ -24,13 +25,21 @@ use oncegate_core::{
 };
 use tokio::time::Instant;
 
-use crate::proxy::{
-    access_log::AccessLog,
-    body::{self, PeekEnd, Upload},
-    matching::Queue,
-    observe::missed_when,
-    protect::{operation, parsed_body::ParsedBody},
-    request::{RequestContext, request_head},
+use crate::{
+    answer::Answer,
+    proxy::{
+        ConfigSnapshot,
+        access_log::{AccessLog, ClientIds},
+        body::{self, PeekEnd, Upload},
+        matching::Queue,
+        observe::{missed_when, tally::Counters},
+        protect::{operation, parsed_body::ParsedBody},
+        request::{RequestContext, request_head},
+    },
+    telemetry::{
+        otlp::{RequestInfo, RequestSpan},
+        trace_context::TraceContext,
+    },
 };
 
 pub(super) struct Admitted {
@@ -155,19 +164,15 @@ pub(super) async fn admit(
         mut admitted,
         body_limit,
     } = ByHead::decide(context).await;
-    access.set_route(
-        &admitted.route,
-        config,
-        &context.inbound,
-        &admitted.admission,
-    );
+    record_route(&admitted, context, access);
 
     // The futures are boxed, so that other requests do not reserve memory for them.
     let is_enforced_by_head = is_enforced(&admitted.route, &admitted.admission);
     let is_key_in_body = matches!(admitted.admission, Admission::NeedsBody);
     if body_limit.is_some() || is_key_in_body {
         // The client may leave while its body is read.
-        access.set_admission(&admitted.route, config, head.headers, &admitted.admission);
+        access.recent_answers =
+            recent_answers(config, &admitted.route, &admitted.admission, head.headers);
     }
     if let Some(limit) = body_limit {
         // Several routes are possible. Choosing one needs the body, of at most `limit` bytes.
@@ -181,7 +186,7 @@ pub(super) async fn admit(
     }
 
     if is_enforced(&admitted.route, &admitted.admission) {
-        access.start_span(&admitted.route, context);
+        access.span = start_span(&admitted.route, context, access.client_ids.trace);
     }
 
     // A header such as `X-HTTP-Method-Override` can make the upstream use another method than the
@@ -197,8 +202,54 @@ pub(super) async fn admit(
         .cancel
         .admit(&admitted.route.policy, admitted.admission);
 
-    access.set_admission(&admitted.route, config, head.headers, &admitted.admission);
+    access.recent_answers =
+        recent_answers(config, &admitted.route, &admitted.admission, head.headers);
     admitted
+}
+
+fn record_route(admitted: &Admitted, context: &RequestContext, access: &mut AccessLog) {
+    let (route, request) = (&admitted.route, &context.inbound.parts);
+    access.route = Some(Arc::clone(route));
+    access.route_metrics = Some(Arc::clone(context.config.route_metrics(route)));
+    access.client_ids = ClientIds::loggable(&route.policy.key, request, &admitted.admission);
+}
+
+/// Returns where the report counts a request's answer. It does so only if the request has a key,
+/// may have one in an unparsed body, would have one if it had a caller, or is refused.
+pub(super) fn recent_answers(
+    config: &ConfigSnapshot,
+    route: &Route,
+    admission: &Admission,
+    headers: &HeaderMap,
+) -> Option<Arc<Counters<Answer>>> {
+    let is_counted = match admission {
+        Admission::Protect(_)
+        | Admission::Reject(_)
+        | Admission::NeedsBody
+        | Admission::Passthrough(PassthroughReason::NoCaller)
+        | Admission::Shadow(Ok(_) | Err(Rejection::KeyInvalid(_))) => true,
+        Admission::Passthrough(_) | Admission::Shadow(Err(_)) => {
+            config.settings.has_key_header(headers)
+        }
+    };
+    is_counted.then(|| Arc::clone(config.recent_answers(route)))
+}
+
+fn start_span(
+    route: &Route,
+    context: &RequestContext,
+    parent: Option<TraceContext>,
+) -> RequestSpan {
+    let request = &context.inbound.parts;
+    context.config.tracer.start_request(|| RequestInfo {
+        method: &request.method,
+        parent,
+        route: &route.name.0,
+        template: route.template(),
+        is_tls: context.client.is_encrypted(),
+        version: request.version,
+        started: context.arrived,
+    })
 }
 
 /// Reads the body to test `when`, for a request that may belong to an enforcing route. A body that
@@ -338,11 +389,6 @@ async fn admit_with_body(
     let decided = queue.parse_and_match(length, decide).await;
     let admitted = decided.unwrap_or_else(|rejection| by_head.reject(rejection));
 
-    access.set_route(
-        &admitted.route,
-        &context.config,
-        &context.inbound,
-        &admitted.admission,
-    );
+    record_route(&admitted, context, access);
     admitted
 }
