@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use oncegate_core::idempotency::{WallMillis, probe::verdict};
 
 use self::{
-    decision::{Decision, Outcome},
+    decision::{Decision, Lookup, Outcome},
     request::ExplainRequest,
 };
 use super::{
@@ -97,12 +97,13 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
         return Ok(explanation_exit);
     }
 
-    let Outcome::Protected(identity) = &outcome else {
+    let needs_identity = decision.lookup == Some(Lookup::Unanswered);
+    let (Outcome::Protected(protection), false) = (&outcome, needs_identity) else {
         return Err(CliError::failed(
             "cannot probe: the request has no record ID; see the lines above",
         ));
     };
-    let probe_exit = send_probe(args, &decision, identity)?;
+    let probe_exit = send_probe(args, &decision, &protection.identity)?;
     Ok(explanation_exit.or(probe_exit))
 }
 

@@ -3,8 +3,17 @@
 use http::HeaderMap;
 use oncegate_core::{
     idempotency::{
-        Admission, IdentityFailure, Intent, PassthroughReason, Rejection, TokenRejection,
-        identity::caller::{UpstreamIdentity, VerifiedToken, bearer_token, credential_headers},
+        Admission, Caller, ClaimRequest, Fields, Fingerprint, IdempotencyKey, IdentityFailure,
+        Intent, PassthroughReason, Rejection, TokenRejection, WallMillis,
+        identity::{
+            caller::{UpstreamIdentity, VerifiedToken, bearer_token, credential_headers},
+            echo::Echo,
+            fingerprint::format_of,
+            key_lookup::{KeyLookup, find_key},
+            stamp::{Insertion, NotStamped},
+        },
+        policy::{BodyFormat, KeySource, ScopeRules, ScopeSource},
+        record::{details::Reference, reference},
     },
     routes::Routed,
 };
@@ -20,11 +29,19 @@ use crate::{
 pub(super) struct Decision<'a> {
     pub(super) request: &'a ExplainRequest<'a>,
     pub(super) routed: Routed<'a>,
-    /// The request's headers, together with those that fields of its body stand for.
-    pub(super) caller_headers: Option<HeaderMap>,
+    pub(super) values: Option<Values>,
     pub(super) is_token_verified: Option<bool>,
     pub(super) lookup: Option<Lookup>,
     pub(super) intent: Option<Intent>,
+}
+
+/// What the route reads from a request that has a key.
+pub(super) struct Values {
+    /// The request's headers, together with those that fields of its body stand for.
+    pub(super) caller_headers: HeaderMap,
+    pub(super) references: Vec<Reference>,
+    pub(super) stamp: Option<Result<Insertion, NotStamped>>,
+    pub(super) echo: Option<Echo>,
 }
 
 /// Why the `forward-auth` lookup, which `explain` does not send, has no ID.
@@ -38,20 +55,29 @@ pub(super) enum Lookup {
 }
 
 /// What the proxy would do in enforce mode.
-pub(super) enum Outcome {
-    Protected(Box<Identity>),
-    /// It is protected, but its caller is a placeholder for the answer to the lookup.
-    NeedsIdentity(Box<Identity>),
+pub(super) enum Outcome<'a> {
+    Protected(Box<Protection<'a>>),
     Rejected(Rejection),
     PassedThrough(PassthroughReason),
 }
 
+/// How a request is protected. After [`Lookup::Unanswered`], its caller is a placeholder.
+pub(super) struct Protection<'a> {
+    pub(super) identity: Identity,
+    /// `None` if the key is a hash of the request.
+    pub(super) key_source: Option<&'a KeySource>,
+    /// The sources in `scope` that have a credential.
+    pub(super) scope_sources: Vec<&'a ScopeSource>,
+    pub(super) body_format: BodyFormat,
+    pub(super) claim: ClaimRequest,
+}
+
 impl<'a> Decision<'a> {
-    pub(super) fn make(request: &'a ExplainRequest<'a>) -> (Self, Outcome) {
+    pub(super) fn make(request: &'a ExplainRequest<'a>) -> (Self, Outcome<'a>) {
         let mut decision = Self {
             request,
             routed: route(request),
-            caller_headers: None,
+            values: None,
             is_token_verified: None,
             lookup: None,
             intent: None,
@@ -60,7 +86,7 @@ impl<'a> Decision<'a> {
         (decision, outcome)
     }
 
-    fn run(&mut self) -> Result<Outcome, Rejection> {
+    fn run(&mut self) -> Result<Outcome<'a>, Rejection> {
         let (request, route) = (self.request, self.routed.route);
         let (given, cancel, policy) = (&request.given, request.cancel, &route.policy);
         let limit = policy.max_request_body;
@@ -77,15 +103,16 @@ impl<'a> Decision<'a> {
             return Err(Rejection::RequestTooLarge { limit });
         }
 
+        let fields = route.read_fields(&request.head(), &given.body);
         let identity = given.identify(policy, &key, |headers, credentials| {
-            self.caller_headers = Some(headers.clone());
+            self.values = Some(self.read_values(&key, headers, &fields));
             if policy.scope.requires_jwt() {
                 credentials.token = Some(self.read_token(headers)?);
             }
             self.assume_lookup(headers, &mut credentials.upstream)
         });
         let identity = match identity {
-            Ok(identity) => Box::new(identity),
+            Ok(identity) => identity,
             Err(cause) if route.forwards_unidentified(&request.head(), cancel, &key, &cause) => {
                 return Ok(Outcome::PassedThrough(PassthroughReason::NoCaller));
             }
@@ -98,10 +125,50 @@ impl<'a> Decision<'a> {
         }
 
         self.intent = Some(intent);
-        if self.lookup == Some(Lookup::Unanswered) {
-            Ok(Outcome::NeedsIdentity(identity))
-        } else {
-            Ok(Outcome::Protected(identity))
+        Ok(Outcome::Protected(self.protect(identity, &fields).into()))
+    }
+
+    fn read_values(
+        &self,
+        key: &IdempotencyKey,
+        headers: &HeaderMap,
+        fields: &Fields<'_>,
+    ) -> Values {
+        let policy = &self.routed.route.policy;
+        let (stamp, echo) = (policy.stamp.as_ref(), policy.fingerprint.echo.as_ref());
+        Values {
+            caller_headers: headers.clone(),
+            references: reference::collect(&policy.reference, &self.request.head(), fields, key),
+            stamp: stamp.map(|field| Insertion::from_fields(field, fields)),
+            echo: echo.and_then(|pointer| Echo::from_fields(pointer, fields)),
+        }
+    }
+
+    fn protect(&self, identity: Identity, fields: &Fields<'_>) -> Protection<'a> {
+        let (route, given, head) = (self.routed.route, &self.request.given, self.request.head());
+        let policy = &route.policy;
+
+        let key_source = match find_key(policy, &head, Some(fields)) {
+            Ok(KeyLookup::Found(key, source)) if !key.is_request_hash() => Some(source),
+            Ok(_) | Err(_) => None,
+        };
+        let identifies_alone = |source: &&ScopeSource| {
+            let rules = ScopeRules {
+                sources: vec![(*source).clone()],
+                ..ScopeRules::default()
+            };
+            let (body, credentials) = (&identity.body, &identity.credentials);
+            Caller::identify(&rules, head.headers, head.query(), body, credentials).is_ok()
+        };
+
+        let identified = given.identified(policy, &identity);
+        let fingerprint = Fingerprint::from_fields(&policy.fingerprint, &head, fields);
+        Protection {
+            key_source,
+            scope_sources: Vec::from_iter(policy.scope.sources.iter().filter(identifies_alone)),
+            body_format: format_of(&policy.fingerprint, head.headers, &given.body),
+            claim: ClaimRequest::new(identified, fingerprint, route.name.clone(), WallMillis(0)),
+            identity,
         }
     }
 

@@ -2,36 +2,23 @@
 
 use oncegate_core::{
     idempotency::{
-        Admission, Caller, ClaimRequest, FieldSource, Fingerprint, IdempotencyKey,
-        IdentifiedRequest, Intent, PassthroughReason, PeerKind, Policy, Rejection, TokenRejection,
-        WallMillis,
-        identity::{
-            coverage::Hash,
-            echo::Echo,
-            fingerprint::format_of,
-            header_names::selects_operation,
-            key::KeyError,
-            key_lookup::{KeyLookup, find_key},
-            stamp::Insertion,
-        },
-        message::{JsonPointer, Message},
-        policy::{
-            Anonymous, BodyFormat, BodyHeader, KeySource, OnStoreDown, ScopeRules, ScopeSource,
-        },
-        record::reference,
+        Admission, FieldSource, IdentifiedRequest, Intent, PassthroughReason, PeerKind, Policy,
+        Rejection, TokenRejection,
+        identity::{coverage::Hash, header_names::selects_operation, key::KeyError},
+        policy::{Anonymous, BodyFormat, BodyHeader, OnStoreDown, ScopeSource},
     },
     routes::{Expansions, FailureCause, Replacer, Route, Routed},
 };
 
 use super::{
-    decision::{Decision, Lookup, Outcome},
+    decision::{Decision, Lookup, Outcome, Protection, Values},
     other_headers,
     policy_summary::{self, key_source, key_sources, list},
     request::ExplainRequest,
 };
 use crate::{
     app::{ListenAddress, invalid_request, rejection_status, unsafe_text::printable},
-    cli::derive_id::{GivenRequest, Identity},
+    cli::derive_id::GivenRequest,
     config::{format_duration, format_size},
     plural::pluralize,
 };
@@ -42,6 +29,7 @@ const FORWARD_AUTH_CONDITION: &str = "the upstream accepts the credentials in th
 const NO_CREDENTIAL_NOTE: &str = "identifies nobody, because the request has no credential; if the \
      upstream refuses it, as with 401, the client gets that instead of the result below";
 const INCOMPLETE_LOOKUP_NOTE: &str = "not sent, because a header in forward_auth.body has no value";
+const NEEDS_IDENTITY_NOTE: &str = "pass the ID that the upstream reports with --identity ID";
 const UNVERIFIED_NOTE: &str =
     "the token was NOT verified: `explain` does not fetch keys from a jwt.jwks URL";
 const BYPASS_CONDITION: &str =
@@ -56,7 +44,7 @@ struct Page<'a> {
     text: String,
 }
 
-pub(super) fn describe(decision: &Decision<'_>, outcome: &Outcome) -> String {
+pub(super) fn describe(decision: &Decision<'_>, outcome: &Outcome<'_>) -> String {
     let (request, route) = (decision.request, decision.routed.route);
     let policy = &route.policy;
     let file = &request.given.settings.routes.expansions;
@@ -75,28 +63,7 @@ pub(super) fn describe(decision: &Decision<'_>, outcome: &Outcome) -> String {
     page.add_steps(decision);
 
     match outcome {
-        Outcome::Protected(identity) => {
-            let identified = request.given.identified(policy, identity);
-            page.add_protection();
-            page.add_caller(&page.describe_caller(identity), identified);
-            match decision.is_token_verified {
-                Some(true) => page.unlabelled_line("the token is verified"),
-                Some(false) => page.unlabelled_line(UNVERIFIED_NOTE),
-                None => {}
-            }
-            page.add_hashes(identified);
-        }
-        Outcome::NeedsIdentity(identity) => {
-            let lookup = policy.scope.forward_auth.as_ref();
-            let lookup = lookup.map_or_default(|auth| auth.request.to_string());
-            let caller = format!("identified by forward-auth; `explain` does not send {lookup}");
-            page.add_protection();
-            page.add_caller(&caller, request.given.identified(policy, identity));
-            page.line(
-                "record ID",
-                "pass the ID that the upstream reports with --identity ID",
-            );
-        }
+        Outcome::Protected(protection) => page.add_protection(decision, protection),
         Outcome::Rejected(rejection) => {
             let status = rejection_status(rejection, policy).as_u16();
             let (label, reason) = (rejection.label(), rejection_reason(rejection, policy, file));
@@ -166,24 +133,23 @@ impl Page<'_> {
     }
 
     fn add_steps(&mut self, decision: &Decision<'_>) {
-        let (is_shadowed, key) = match &decision.routed.admission {
-            Admission::Protect(key) => (false, Some(key)),
-            Admission::Shadow(key) => (true, key.as_ref().ok()),
-            Admission::NeedsBody => (!self.route.is_enforcing(), None),
-            Admission::Reject(_) | Admission::Passthrough(_) => (false, None),
+        let is_shadowed = match &decision.routed.admission {
+            Admission::Shadow(_) => true,
+            Admission::NeedsBody => !self.route.is_enforcing(),
+            Admission::Protect(_) | Admission::Reject(_) | Admission::Passthrough(_) => false,
         };
         if is_shadowed {
             self.line("shadow", SHADOW_NOTE);
         }
 
-        let (Some(key), Some(caller_headers)) = (key, &decision.caller_headers) else {
+        let Some(values) = &decision.values else {
             return;
         };
         let describe = |BodyHeader { name, field }: &BodyHeader| {
             let field = self.file.name(field);
             if self.request.head().headers.contains_key(name) {
                 format!("{name} is sent as a header")
-            } else if caller_headers.contains_key(name) {
+            } else if values.caller_headers.contains_key(name) {
                 format!("{name} is taken from {field}")
             } else {
                 format!("{name} is absent, and so is {field}")
@@ -192,7 +158,7 @@ impl Page<'_> {
         let from_body = &self.route.policy.scope.caller_headers.from_body;
         let lines: Vec<String> = from_body.iter().map(describe).collect();
         self.lines("from_body", &lines);
-        self.add_request_values(key);
+        self.add_request_values(values);
 
         match decision.lookup {
             Some(Lookup::NoCredential) => self.line("lookup", NO_CREDENTIAL_NOTE),
@@ -201,19 +167,17 @@ impl Page<'_> {
         }
     }
 
-    fn add_request_values(&mut self, key: &IdempotencyKey) {
-        let request = self.request;
+    fn add_request_values(&mut self, values: &Values) {
         let policy = &self.route.policy;
 
-        let fields = self.route.read_fields(&request.head(), &request.given.body);
-        for found in reference::collect(&policy.reference, &request.head(), &fields, key) {
+        for found in &values.references {
             let (source, value) = (self.file.name(&found.source), self.conceal(&found.value));
             self.line("reference", format!("{source} = {value}"));
         }
 
-        if let Some(field) = &policy.stamp {
+        if let (Some(field), Some(insertion)) = (&policy.stamp, &values.stamp) {
             let name = self.file.name(field);
-            let text = match Insertion::find(field, &request.head(), &request.given.body) {
+            let text = match insertion {
                 Ok(_) => format!("in enforce mode, a random UUID is added as {name}"),
                 Err(error) => format!("{name} is not added: {error}"),
             };
@@ -221,23 +185,46 @@ impl Page<'_> {
         }
 
         if let Some(pointer) = &policy.fingerprint.echo {
-            self.line("echo", describe_echo(pointer, request, self.file));
+            let field = self.file.name(pointer.as_str());
+            let text = if values.echo.is_some() {
+                format!("the fingerprint ignores the value of json:{field}, and a replay gets it")
+            } else {
+                format!("none: json:{field} is not a readable string or number of up to 255 bytes")
+            };
+            self.line("echo", text);
         }
     }
 
-    /// Says that the request is protected, and names the proxy's further conditions, which
-    /// `explain` cannot check.
-    fn add_protection(&mut self) {
+    fn add_protection(&mut self, decision: &Decision<'_>, protection: &Protection<'_>) {
         let policy = &self.route.policy;
-        let key = describe_key(self.route, self.request, self.file);
+        let identified = self.request.given.identified(policy, &protection.identity);
+        let key = describe_key(policy, protection, self.file);
         self.line("protected", format!("yes: {key}"));
 
+        // The proxy has these further conditions, which `explain` cannot check.
         if policy.scope.forward_auth.is_some() {
             self.line("assuming", FORWARD_AUTH_CONDITION);
         }
         if policy.store_down == OnStoreDown::Bypass {
             self.line("assuming", BYPASS_CONDITION);
         }
+
+        if let Some(auth) = &policy.scope.forward_auth
+            && decision.lookup == Some(Lookup::Unanswered)
+        {
+            let lookup = &auth.request;
+            let caller = format!("identified by forward-auth; `explain` does not send {lookup}");
+            self.add_caller(&caller, identified);
+            return self.line("record ID", NEEDS_IDENTITY_NOTE);
+        }
+
+        self.add_caller(&self.describe_caller(protection), identified);
+        match decision.is_token_verified {
+            Some(true) => self.unlabelled_line("the token is verified"),
+            Some(false) => self.unlabelled_line(UNVERIFIED_NOTE),
+            None => {}
+        }
+        self.add_hashes(identified, protection);
     }
 
     /// Adds the `description` of the caller, and the headers that a retry must repeat.
@@ -258,25 +245,20 @@ impl Page<'_> {
 
     /// Describes which of the credentials listed in `scope` identify the caller, without revealing
     /// their values.
-    fn describe_caller(&self, identity: &Identity) -> String {
-        let rules = &self.route.policy.scope;
-        if rules.sources.is_empty() {
+    fn describe_caller(&self, protection: &Protection<'_>) -> String {
+        if self.route.policy.scope.sources.is_empty() {
             return "all requests count as one caller (scope = [])".to_owned();
         }
 
-        let present: Vec<&ScopeSource> = rules
-            .sources
-            .iter()
-            .filter(|source| self.has_credential(source, identity))
-            .collect();
+        let present = &protection.scope_sources;
         if present.is_empty() {
             return "anonymous: requests without credentials count as one caller \
                     (anonymous = \"share\")"
                 .to_owned();
         }
 
-        let mut text = format!("identified by {}", self.file.list(&present, " and "));
-        if identity.caller.uses_unverified_jwt() {
+        let mut text = format!("identified by {}", self.file.list(present, " and "));
+        if protection.identity.caller.uses_unverified_jwt() {
             text += ", using the issuer and user of an unverified JWT";
         }
         if present.contains(&&ScopeSource::ClientCert) {
@@ -285,34 +267,16 @@ impl Page<'_> {
         text
     }
 
-    /// Returns whether the request has a credential in `source`, by trying to identify the caller
-    /// with that source alone.
-    fn has_credential(&self, source: &ScopeSource, identity: &Identity) -> bool {
-        let rules = ScopeRules {
-            sources: vec![source.clone()],
-            ..ScopeRules::default()
-        };
-        let (head, body, credentials) =
-            (self.request.head(), &identity.body, &identity.credentials);
-        Caller::identify(&rules, head.headers, head.query(), body, credentials).is_ok()
-    }
+    fn add_hashes(&mut self, identified: IdentifiedRequest<'_>, protection: &Protection<'_>) {
+        let (claim, file) = (&protection.claim, self.file);
 
-    fn add_hashes(&mut self, identified: IdentifiedRequest<'_>) {
-        let (request, route, file) = (self.request, self.route, self.file);
-
-        let fingerprint = Fingerprint::compute(
-            &route.policy.fingerprint,
-            &request.head(),
-            &request.given.body,
-        );
-        let hashes = ClaimRequest::new(identified, fingerprint, route.name.clone(), WallMillis(0));
-        self.line("fingerprint", hex::encode(hashes.fingerprint.0));
-        let inputs = fingerprint_inputs(identified, request);
+        self.line("fingerprint", hex::encode(claim.fingerprint.0));
+        let inputs = fingerprint_inputs(identified, self.request, protection.body_format);
         self.unlabelled_line(format!("covers {inputs}"));
 
         self.lines("may differ", &other_headers::exemptions(identified, file));
-        self.lines("headers", &other_headers::lines(identified, &hashes, file));
-        self.line("record ID", hashes.id.to_string());
+        self.lines("headers", &other_headers::lines(identified, claim, file));
+        self.line("record ID", claim.id.to_string());
     }
 
     fn lines(&mut self, label: &str, lines: &[String]) {
@@ -367,19 +331,12 @@ fn describe_route(route: &Route) -> String {
 }
 
 /// Describes the source of a protected request's key, without revealing the key.
-fn describe_key(route: &Route, request: &ExplainRequest<'_>, file: &Expansions) -> String {
-    let policy = &route.policy;
-    let fields = route.read_fields(&request.head(), &request.given.body);
-    let lookup = find_key(policy, &request.head(), Some(&fields));
-
-    if let Ok(KeyLookup::Found(key, source)) = lookup
-        && matches!(source, KeySource::Field(_) | KeySource::Combined(_))
-    {
-        let length = pluralize(key.as_str().len(), "byte");
+fn describe_key(policy: &Policy, protection: &Protection<'_>, file: &Expansions) -> String {
+    if let Some(source) = protection.key_source {
+        let length = pluralize(protection.identity.key.as_str().len(), "byte");
         return format!("{} carries a key of {length}", key_source(source, file));
     }
 
-    // No field of the request holds the key, so the key is a hash of the request itself.
     format!(
         "by request-hash; an identical request is a retry until {} after this one ends",
         format_duration(policy.key.window)
@@ -408,18 +365,11 @@ fn describe_peer(request: &GivenRequest<'_>, file: &Expansions) -> String {
     }
 }
 
-fn describe_echo(pointer: &JsonPointer, request: &ExplainRequest<'_>, file: &Expansions) -> String {
-    let field = file.name(pointer.as_str());
-    let message = Message::request(&request.head(), &request.given.body);
-
-    if Echo::find(pointer, &message).is_some() {
-        format!("the fingerprint ignores the value of json:{field}, and a replay gets it")
-    } else {
-        format!("none: json:{field} is not a readable string or number of up to 255 bytes")
-    }
-}
-
-fn fingerprint_inputs(identified: IdentifiedRequest<'_>, request: &ExplainRequest<'_>) -> String {
+fn fingerprint_inputs(
+    identified: IdentifiedRequest<'_>,
+    request: &ExplainRequest<'_>,
+    format: BodyFormat,
+) -> String {
     let file = &request.given.settings.routes.expansions;
     let rules = &identified.policy.fingerprint;
     let mut parts = vec!["method, host, path and query, Content-Type, Content-Encoding".to_owned()];
@@ -438,8 +388,6 @@ fn fingerprint_inputs(identified: IdentifiedRequest<'_>, request: &ExplainReques
     } else {
         format!(" without {}", file.list(&rules.ignore, " "))
     };
-    // This is the configured format, except that `Auto` becomes `Json` if it detects JSON.
-    let format = format_of(rules, request.head().headers, &request.given.body);
     let body = match format {
         BodyFormat::Auto => format!("body ({bytes}, raw unless multipart)"),
         BodyFormat::Raw => format!("body ({bytes}, raw)"),
