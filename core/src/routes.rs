@@ -27,6 +27,7 @@ mod path;
 mod protection;
 mod route;
 pub mod samples;
+mod scan;
 mod template;
 mod when;
 
@@ -42,13 +43,14 @@ pub use path::canonical;
 pub use protection::{ProtectionDigests, RouteProtection, TableProtection};
 use route::AMBIGUOUS_PATH;
 pub use route::{Matcher, OwnFields, Route};
+pub use scan::Scan;
 use template::Case;
 pub use template::PathTemplate;
 use when::FailedCondition;
 pub use when::FailureCause;
 
 use crate::idempotency::{
-    Admission, Fields, InvalidRequest, Message, Rejection, RequestHead,
+    Admission, Fields, InvalidRequest, Rejection, RequestHead,
     identity::fingerprint::overriding_methods, policy::Mode,
 };
 
@@ -239,8 +241,13 @@ impl RouteTable {
     }
 
     /// Reads the fields of every route that [`admit`](Self::admit) could select for a request, in
-    /// one pass over its `body`.
-    pub fn read_fields<'a>(&'a self, head: &RequestHead<'a>, body: &'a [u8]) -> Fields<'a> {
+    /// one pass over its `body`. The `expected` route is the one that its head has selected, if any.
+    pub fn scan<'a>(
+        &'a self,
+        expected: Option<&'a Route>,
+        head: &RequestHead<'a>,
+        body: &'a [u8],
+    ) -> Scan<'a> {
         let path = canonical(head.target);
         let other_path = path::canonical_with_encoded_slashes(head.target);
 
@@ -249,14 +256,14 @@ impl RouteTable {
             let candidates = self.find_candidates(head.method, head.authority, path);
             fields.extend(candidates.iter().flat_map(|route| route.fields(body)));
         }
-        Fields::read(&Message::request(head, body), fields)
+        Scan::new(expected, head, body, fields)
     }
 
     /// Returns the route for a request and the decision to protect, reject or only forward the
     /// request.
     ///
     /// `body` is `None` if the body has not been read yet. The result may then ask for a second
-    /// call with [its fields](Self::read_fields), to find the key ([`Admission::NeedsBody`]) or the
+    /// call with [its fields](Self::scan), to find the key ([`Admission::NeedsBody`]) or the
     /// route ([`Routed::body_limit`]).
     ///
     /// # Encoded slashes

@@ -182,7 +182,7 @@ fn fields_are_read_for_both_meanings_of_an_encoded_slash() {
             target,
             headers: &HeaderMap::new(),
         };
-        let fields = table.read_fields(&head, br#"{"id":"k1"}"#);
+        let fields = table.scan(None, &head, br#"{"id":"k1"}"#).fields;
         let routed = table.admit(&head, Some(&fields));
         assert!(
             matches!(routed.admission, Admission::Protect(_)),

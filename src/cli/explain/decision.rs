@@ -232,7 +232,7 @@ fn route<'a>(request: &ExplainRequest<'a>) -> Routed<'a> {
     let limit_for_key = key_needs_body.then_some(routed.route.policy.max_request_body);
     let limit = routed.body_limit.or(limit_for_key);
     if limit.is_some_and(|limit| body.len() as u64 <= limit) {
-        let fields = routes.read_fields(&head, body);
+        let fields = routes.scan(None, &head, body).fields;
         if routed.body_limit.is_some() || routed.route.is_enforcing() {
             routed = routes.admit(&head, Some(&fields));
         } else {

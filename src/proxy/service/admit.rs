@@ -16,7 +16,7 @@ use bytes::Bytes;
 use http::HeaderMap;
 use oncegate_core::{
     idempotency::{
-        Admission, CancelHeader, Fingerprint, Message, PassthroughReason, Rejection,
+        Admission, CancelHeader, Message, PassthroughReason, Rejection,
         identity::key::KeyError,
         message::request::is_grpc,
         policy::{MatchBudget, Mode},
@@ -361,17 +361,20 @@ async fn admit_with_body(
 ) -> Admitted {
     let config = Arc::clone(&context.config);
     let inbound = Arc::clone(&context.inbound);
+    let is_route_certain = by_head.admission == Admission::NeedsBody;
+    let expected = is_route_certain.then(|| Arc::clone(&by_head.route));
     let length = body.len();
     let decide = move |budget: MatchBudget| {
         let head = request_head(&inbound);
-        let fields = config.routes.read_fields(&head, &body);
-        let routed = budget.run(|| config.routes.admit(&head, Some(&fields)))?;
-        missed_when::record(&config, &routed, &head, Some(&fields));
+        let scan = config.routes.scan(expected.as_deref(), &head, &body);
+        let fields = &scan.fields;
+        let routed = budget.run(|| config.routes.admit(&head, Some(fields)))?;
+        missed_when::record(&config, &routed, &head, Some(fields));
 
         let (buffered, parsed) = if let Admission::Protect(key) = &routed.admission {
             let route = routed.route;
-            let fingerprint = Fingerprint::from_fields(&route.policy.fingerprint, &head, &fields);
-            let mut parsed = ParsedBody::new(route, &head, key, body.clone(), fingerprint, &fields);
+            let fingerprint = scan.fingerprint(route, &head, key);
+            let mut parsed = ParsedBody::new(route, &head, key, body.clone(), fingerprint, fields);
             parsed.upload_time = upload_time;
             (None, Some(Box::new(parsed)))
         } else {

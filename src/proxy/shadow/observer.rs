@@ -21,7 +21,7 @@ use oncegate_core::{
             duplicate::{Doubts, Duplicate},
         },
     },
-    routes::Route,
+    routes::{Route, Scan},
 };
 use tokio::{sync::oneshot, time::Instant};
 
@@ -437,13 +437,13 @@ impl Observer {
 
         let parse = move |budget: MatchBudget| {
             let head = request::request_head(&inbound);
-            let fields = route.read_fields(&head, &body);
+            let scan = route.scan(&head, &body);
             let key = match &known_key {
                 Some(key) => Ok(key.clone()),
-                None => budget.run(|| key_in_body(&route, &head, &fields))?,
+                None => budget.run(|| key_in_body(&route, &head, &scan.fields))?,
             };
 
-            Some(key.and_then(|key| Parsed::new(&route, &head, key, &fields)))
+            Some(key.and_then(|key| Parsed::new(&route, &head, key, &scan)))
         };
 
         let parsed = Queue::Worker.parse_and_match(length, parse).await;
@@ -493,14 +493,14 @@ impl Parsed {
         route: &Route,
         head: &RequestHead<'_>,
         key: IdempotencyKey,
-        body: &Fields<'_>,
+        scan: &Scan<'_>,
     ) -> Result<Self, NoClaim> {
-        let credentials = BodyCredentials::read(&route.policy.scope, &key, body);
+        let credentials = BodyCredentials::read(&route.policy.scope, &key, &scan.fields);
 
         Ok(Self {
-            key,
             credentials: credentials.map_err(|error| NoClaim::Rejected(error.into()))?,
-            fingerprint: Fingerprint::from_fields(&route.policy.fingerprint, head, body),
+            fingerprint: scan.fingerprint(route, head, &key),
+            key,
             body: KeptBody::default(),
         })
     }

@@ -235,8 +235,9 @@ impl Request {
         };
 
         let mut routed = table.admit(&head, None);
+        let scan = table.scan(Some(routed.route), &head, &self.body);
         if routed.body_limit.is_some() || routed.admission == Admission::NeedsBody {
-            routed = table.admit(&head, Some(&table.read_fields(&head, &self.body)));
+            routed = table.admit(&head, Some(&scan.fields));
         }
         let admission = table.check_method_override(&head, routed.admission);
         let (Admission::Protect(key) | Admission::Shadow(Ok(key))) = admission else {
@@ -245,6 +246,7 @@ impl Request {
 
         let policy = &routed.route.policy;
         let fingerprint = black_box(Fingerprint::compute(&policy.fingerprint, &head, &self.body));
+        assert_eq!(scan.fingerprint(routed.route, &head, &key), fingerprint);
         let unverified = VerifiedIdentity::default();
         if let Ok(caller) = Caller::identify(&policy.scope, head.headers, head.query(), BodyCredentials::NONE, &unverified)
         {

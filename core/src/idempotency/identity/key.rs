@@ -3,6 +3,7 @@
 //! A key is one value from the client, several *combined* values, or the request's fingerprint
 //! (`request-hash`).
 
+use hex::FromHex;
 use http::{HeaderMap, HeaderName};
 use sfv::{
     BareItemFromInput, KeyRef, Parser,
@@ -10,7 +11,7 @@ use sfv::{
 };
 use uuid::{Uuid, Variant, fmt::Hyphenated};
 
-use super::fingerprint::Oversize;
+use super::fingerprint::{Fingerprint, Oversize};
 use crate::idempotency::{
     message::{
         ExtractError,
@@ -148,6 +149,12 @@ impl IdempotencyKey {
             text: format!("{REQUEST_HASH_PREFIX}{}", hex::encode(fingerprint)),
             path: None,
         }
+    }
+
+    /// Returns the fingerprint of which a `request-hash` key consists, or `None` for another key.
+    pub(crate) fn to_fingerprint(&self) -> Option<Fingerprint> {
+        let digits = self.text.strip_prefix(REQUEST_HASH_PREFIX)?;
+        FromHex::from_hex(digits).ok().map(Fingerprint)
     }
 
     /// Returns whether this is a `request-hash` key, which neither the client nor the upstream

@@ -227,7 +227,7 @@ impl Request {
             headers: &headers,
         };
 
-        let fields = table.read_fields(&head, self.body.as_bytes());
+        let fields = table.scan(None, &head, self.body.as_bytes()).fields;
         table.admit(&head, Some(&fields)).route.as_ref()
     }
 }
