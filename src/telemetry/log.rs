@@ -250,6 +250,8 @@ mod tests {
                 count = 3_u64,
                 negative = -3_i64,
                 ok = true,
+                whole = 2.0,
+                infinite = f64::INFINITY,
                 "listening"
             );
         });
@@ -258,7 +260,7 @@ mod tests {
             [concat!(
                 r#"{"timestamp":"TIME","level":"INFO","#,
                 r#""message":"listening","address":"127.0.0.1:8080","#,
-                r#""count":3,"negative":-3,"ok":true,"#,
+                r#""count":3,"negative":-3,"ok":true,"whole":2.0,"infinite":null,"#,
                 r#""target":"oncegate::telemetry::log::tests"}"#,
                 "\n"
             )]
@@ -279,7 +281,7 @@ mod tests {
     #[test]
     fn control_characters_are_escaped() {
         let malicious =
-            "a\n{\"level\":\"info\"}\r\x1b[2J\u{9b}31m\u{7f}\0\u{202e}\u{2028}\u{e0041}\"\\";
+            "a\n{\"level\":\"info\"}\r\t\x1b[2J\u{9b}31m\u{7f}\0\u{202e}\u{2028}\u{e0041}\"\\";
         let emit = |_: &Log| tracing::info!(malicious, displayed = %malicious, "{}", malicious);
 
         for format in [Format::Text, Format::Json] {

@@ -1,18 +1,19 @@
 //! Formats a log event as one line of text or JSON, with its values escaped and truncated.
 
 use std::{
-    fmt,
+    fmt::{self, Write},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
 };
 
-use serde::ser::{SerializeMap as _, Serializer as _};
-use serde_json::{Map, Value};
-use tracing::{Event, Subscriber, field::Field};
+use serde_json::Number;
+use tracing::{
+    Event, Subscriber,
+    field::{Field, Visit},
+};
 use tracing_log::NormalizeEvent as _;
-use tracing_serde::SerdeMapVisitor;
 use tracing_subscriber::{
     fmt::{
         FmtContext, FormatEvent, FormatFields,
@@ -21,17 +22,16 @@ use tracing_subscriber::{
     registry::LookupSpan,
 };
 
-use crate::telemetry::{
-    timestamp,
-    unsafe_text::{JsonEscape, is_unsafe},
-};
+use crate::telemetry::{timestamp, unsafe_text};
+
+/// Longer values are truncated to bound memory: a request line can be 64 KiB, and thousands of
+/// lines can be queued.
+const MAX_FIELD_BYTES: usize = 2048;
 
 /// Selects the text or JSON format for each event.
 ///
-/// [`write_text_field`] and [`write_json_line`] escape and truncate the values, so that any value
-/// is safe to log. The stock text format writes line feeds unchanged, which would let a client
-/// forge log lines. Neither format limits the size of a value or escapes all terminal control
-/// characters.
+/// The stock text format writes line feeds unchanged, which would let a client forge log lines.
+/// Neither stock format limits the size of a value or escapes all terminal control characters.
 pub(super) struct TextOrJson {
     pub(super) is_json: Arc<AtomicBool>,
 }
@@ -48,45 +48,15 @@ where
         event: &Event<'_>,
     ) -> fmt::Result {
         if self.is_json.load(Ordering::Relaxed) {
-            let json = to_json(event).map_err(|_| fmt::Error)?;
-            let line = String::from_utf8(json).map_err(|_| fmt::Error)?;
-            return write_json_line(&mut out, line);
+            return out.write_str(&JsonLine::of(event));
         }
 
-        let timer: fn(&mut Writer<'_>) -> fmt::Result = write_current_time;
+        let timer: fn(&mut Writer<'_>) -> fmt::Result =
+            |out| out.write_str(&timestamp::rfc3339(timestamp::now()));
         let format = format::format().with_timer(timer).with_target(false);
         format.format_event(cx, out, event)
     }
 }
-
-/// Gives the same object as tracing-subscriber's flattened JSON format, which is slower because
-/// it validates each piece as UTF-8.
-fn to_json(event: &Event<'_>) -> serde_json::Result<Vec<u8>> {
-    // An event from the `log` crate has its target in a field.
-    let normalized = event.normalized_metadata();
-    let metadata = normalized.as_ref().unwrap_or(event.metadata());
-
-    let mut serializer = serde_json::Serializer::new(Vec::with_capacity(1024));
-    let mut object = serializer.serialize_map(None)?;
-    object.serialize_entry("timestamp", &timestamp::rfc3339(timestamp::now()))?;
-    object.serialize_entry("level", metadata.level().as_str())?;
-
-    let mut fields = SerdeMapVisitor::new(object);
-    event.record(&mut fields);
-
-    let mut object = fields.take_serializer()?;
-    object.serialize_entry("target", metadata.target())?;
-    object.end()?;
-    Ok(serializer.into_inner())
-}
-
-fn write_current_time(out: &mut Writer<'_>) -> fmt::Result {
-    out.write_str(&timestamp::rfc3339(timestamp::now()))
-}
-
-/// Longer values are truncated to bound memory: a request line can be 64 KiB, and thousands of
-/// lines can be queued.
-const MAX_FIELD_BYTES: usize = 2048;
 
 pub(super) fn write_text_field(
     out: &mut Writer<'_>,
@@ -104,24 +74,89 @@ pub(super) fn write_text_field(
         value.push('"');
     }
 
-    write_escaped(out, &value)
+    out.write_str(&escape(&value))
 }
 
-/// Writes a formatted JSON line. The serializer has no hook for values, so the rare long line is
-/// parsed again.
-fn write_json_line(out: &mut Writer<'_>, mut line: String) -> fmt::Result {
-    if line.len() > MAX_FIELD_BYTES {
-        let mut fields: Map<String, Value> = serde_json::from_str(&line).map_err(|_| fmt::Error)?;
-        for (name, value) in &mut fields {
-            if let Value::String(text) = value {
-                truncate(name, text);
-            }
-        }
-        line = Value::Object(fields).to_string();
+/// The object of tracing-subscriber's flattened JSON format. Every request has a line, and that
+/// format takes several times as long, because it escapes each name and value byte by byte.
+struct JsonLine(String);
+
+impl JsonLine {
+    fn of(event: &Event<'_>) -> String {
+        // An event from the `log` crate has its target in a field.
+        let normalized = event.normalized_metadata();
+        let metadata = normalized.as_ref().unwrap_or(event.metadata());
+
+        let mut line = Self(String::with_capacity(1024));
+        line.0 += "{\"timestamp\":\"";
+        line.0 += &timestamp::rfc3339(timestamp::now());
+        line.0 += "\"";
+        line.add_string("level", |text| *text += metadata.level().as_str());
+        event.record(&mut line);
+        line.add_string("target", |text| *text += metadata.target());
+        line.0 + "}\n"
     }
 
-    write_escaped(out, line.trim_end())?;
-    writeln!(out)
+    /// A name is a literal in the source, so it needs no escapes.
+    fn add_name(&mut self, name: &str) {
+        self.0 += ",\"";
+        self.0 += name;
+        self.0 += "\":";
+    }
+
+    fn add_literal(&mut self, field: &Field, value: impl fmt::Display) {
+        self.add_name(field.name());
+        let _ = write!(self.0, "{value}");
+    }
+
+    /// Lets `append` write the value in place, and replaces it only if it is long or needs escapes.
+    fn add_string(&mut self, name: &str, append: impl FnOnce(&mut String)) {
+        self.add_name(name);
+        self.0 += "\"";
+        let start = self.0.len();
+        append(&mut self.0);
+
+        // Unlike `all`, `fold` has no early exit, so the compiler can test many bytes at once.
+        let value = &self.0.as_bytes()[start..];
+        let is_plain = value.iter().fold(true, |is_plain, &byte| {
+            is_plain & matches!(byte, b' '..=b'~') & (byte != b'"') & (byte != b'\\')
+        });
+        if !is_plain || value.len() > MAX_FIELD_BYTES {
+            let mut value = self.0.split_off(start);
+            truncate(name, &mut value);
+            self.0 += &escape(&value.replace('\\', r"\\").replace('"', r#"\""#));
+        }
+        self.0 += "\"";
+    }
+}
+
+impl Visit for JsonLine {
+    fn record_str(&mut self, field: &Field, value: &str) {
+        self.add_string(field.name(), |text| *text += value);
+    }
+
+    fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
+        self.add_string(field.name(), |text| _ = write!(text, "{value:?}"));
+    }
+
+    fn record_bool(&mut self, field: &Field, value: bool) {
+        self.add_literal(field, value);
+    }
+
+    fn record_u64(&mut self, field: &Field, value: u64) {
+        self.add_literal(field, value);
+    }
+
+    fn record_i64(&mut self, field: &Field, value: i64) {
+        self.add_literal(field, value);
+    }
+
+    fn record_f64(&mut self, field: &Field, value: f64) {
+        match Number::from_f64(value) {
+            Some(number) => self.add_literal(field, number),
+            None => self.add_literal(field, "null"),
+        }
+    }
 }
 
 /// Shortens the value of the field `name` to [`MAX_FIELD_BYTES`]. Returns whether it did.
@@ -136,24 +171,9 @@ fn truncate(name: &str, value: &mut String) -> bool {
     true
 }
 
-/// Writes `text`, with JSON escapes for the characters that could forge or disguise a line.
-fn write_escaped(out: &mut Writer<'_>, text: &str) -> fmt::Result {
-    // Unlike `all`, `fold` has no early exit, so the compiler can test many bytes at once.
-    let is_plain_ascii = text.bytes().fold(true, |is_plain, byte| {
-        is_plain & matches!(byte, b' '..=b'~')
-    });
-    if is_plain_ascii {
-        return out.write_str(text);
-    }
-
-    for character in text.chars() {
-        if character == '\n' {
-            out.write_str("\\n")?;
-        } else if is_unsafe(character) {
-            write!(out, "{}", JsonEscape(character))?;
-        } else {
-            out.write_char(character)?;
-        }
-    }
-    Ok(())
+/// Returns `text` with JSON escapes for the characters that could forge or disguise a line.
+fn escape(text: &str) -> String {
+    unsafe_text::escaped(text)
+        .replace('\n', r"\n")
+        .replace('\t', r"\t")
 }
