@@ -51,7 +51,8 @@ pub use when::FailureCause;
 
 use crate::idempotency::{
     Admission, Fields, InvalidRequest, Rejection, RequestHead,
-    identity::fingerprint::overriding_methods, policy::Mode,
+    identity::{fingerprint::overriding_methods, header_names::overrides_method},
+    policy::Mode,
 };
 
 /// All routes of a configuration.
@@ -411,13 +412,13 @@ impl RouteTable {
             return admission;
         }
 
-        let mut overrides = overriding_methods(head.headers).peekable();
-        if overrides.peek().is_none() {
+        let mut names = head.headers.keys();
+        if !names.any(|name| overrides_method(name.as_str())) {
             return admission;
         }
 
         // Each test reads the whole path, so the client must not decide how many there are.
-        let override_methods: HashSet<Method> = overrides
+        let override_methods: HashSet<Method> = overriding_methods(head.headers)
             .filter(|method| self.all().any(|route| route.requires_key(method)))
             .collect();
 

@@ -50,19 +50,22 @@ impl Queue<'_> {
     ///
     /// # Errors
     /// Fails if the client has left, `work` panics, or the runtime is shutting down.
-    pub(super) async fn parse_and_match<T: Send + 'static>(
+    #[expect(clippy::manual_async_fn, reason = "it would store its arguments twice")]
+    pub(super) fn parse_and_match<T: Send + 'static>(
         self,
         length: usize,
         work: impl Fn(MatchBudget) -> Option<T> + Send + 'static,
-    ) -> Result<T, Rejection> {
-        if length <= MAX_INLINE_PARSE_BYTES
-            && let Some(output) = work(SHORT)
-        {
-            return Ok(output);
-        }
+    ) -> impl Future<Output = Result<T, Rejection>> {
+        async move {
+            if length <= MAX_INLINE_PARSE_BYTES
+                && let Some(output) = work(SHORT)
+            {
+                return Ok(output);
+            }
 
-        // The future is boxed, so that other requests do not reserve memory for it.
-        Box::pin(self.run_off_worker(length, work)).await
+            // The future is boxed, so that other requests do not reserve memory for it.
+            Box::pin(self.run_off_worker(length, work)).await
+        }
     }
 
     async fn run_off_worker<T: Send + 'static, W>(

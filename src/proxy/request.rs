@@ -47,7 +47,6 @@ pub(crate) struct RequestContext {
     pub(super) config: Arc<ConfigSnapshot>,
     pub(super) client: Arc<dyn ClientConnection>,
     pub(super) inbound: Arc<InboundHead>,
-    pub(super) arrived: Instant,
     /// The request's `Idempotency-Cancel` header, which has been removed from `inbound`.
     pub(super) cancel: CancelHeader,
     /// The format of a problem, once [`Self::take_outbound_head`] has taken the headers.
@@ -61,6 +60,7 @@ pub(crate) struct RequestContext {
 pub(super) struct InboundHead {
     received: ReceivedRequest,
     pub(super) validated: ValidatedHead,
+    pub(super) arrived: Instant,
     /// The peer's address, or `None` on a Unix socket.
     address: Option<IpAddr>,
     /// Set if the peer seems to be a proxy that is missing from `server.trusted_proxies`.
@@ -103,6 +103,7 @@ impl RequestContext {
         let inbound = Arc::new(InboundHead {
             received,
             validated,
+            arrived: Instant::now(),
             address,
             placeholder,
             is_encrypted: client.is_encrypted(),
@@ -116,7 +117,6 @@ impl RequestContext {
             config,
             client,
             inbound,
-            arrived: Instant::now(),
             cancel,
             kept_problem_format: None,
             last_address: LastAddress::default(),

@@ -29,8 +29,8 @@ pub(crate) struct Emitter {
     started: Instant,
     method: Method,
     /// The start of the request's path, if `log.path` is set.
-    path: Option<String>,
-    /// `None` if the request came over a Unix socket, and no header gives the address.
+    path: Option<Box<str>>,
+    /// `None` without a line, or if the request came over a Unix socket and no header names it.
     client: Option<IpAddr>,
     unrouted_metrics: Arc<RouteMetrics>,
     /// The response status, once the response head is ready.
@@ -44,15 +44,16 @@ pub(crate) struct Emitter {
 impl Emitter {
     pub(crate) fn new<B>(request: &Request<B>, proxy: &Proxy, peer: Option<IpAddr>) -> Self {
         let settings = &proxy.config.load().settings;
-        let path = || format!("{:.MAX_PATH_LENGTH$}", request.uri().path());
+        let path = || format!("{:.MAX_PATH_LENGTH$}", request.uri().path()).into();
         let is_trusted_proxy = |address| settings.trusts(address);
+        let client = || client::find_address(peer, request.headers(), is_trusted_proxy);
 
         Self {
             access: AccessLog::default(),
             started: Instant::now(),
             method: request.method().clone(),
             path: settings.log_path.then(path),
-            client: client::find_address(peer, request.headers(), is_trusted_proxy),
+            client: Self::is_enabled().then(client).flatten(),
             unrouted_metrics: Arc::clone(&proxy.unrouted_metrics),
             status: None,
             client_closed: false,

@@ -34,7 +34,7 @@ impl RequestContext {
             return Err(Rejection::UpstreamUnreachable);
         };
 
-        let (arrived, started) = (self.arrived, Instant::now());
+        let (arrived, started) = (self.inbound.arrived, Instant::now());
         let deadline = arrived + upstream.settings().try_duration;
         let time_left = deadline.saturating_duration_since(started);
 

@@ -136,7 +136,7 @@ impl Problem {
             return self;
         }
 
-        let member = id.map(|id| json!(id.to_string()));
+        let member = id.map(|id| id.to_string().into());
         self.with_member("record_id", member)
     }
 

@@ -157,14 +157,13 @@ pub(super) async fn admit(
     is_draining: bool,
     access: &mut AccessLog,
 ) -> Admitted {
-    let config = &context.config;
-    let head = request_head(&context.inbound);
-
     let ByHead {
         mut admitted,
         body_limit,
     } = ByHead::decide(context).await;
     record_route(&admitted, context, access);
+
+    let (config, headers) = (&context.config, &context.inbound.parts.headers);
 
     // The futures are boxed, so that other requests do not reserve memory for them.
     let is_enforced_by_head = is_enforced(&admitted.route, &admitted.admission);
@@ -172,7 +171,7 @@ pub(super) async fn admit(
     if body_limit.is_some() || is_key_in_body {
         // The client may leave while its body is read.
         access.recent_answers =
-            recent_answers(config, &admitted.route, &admitted.admission, head.headers);
+            recent_answers(config, &admitted.route, &admitted.admission, headers);
     }
     if let Some(limit) = body_limit {
         // Several routes are possible. Choosing one needs the body, of at most `limit` bytes.
@@ -191,6 +190,7 @@ pub(super) async fn admit(
 
     // A header such as `X-HTTP-Method-Override` can make the upstream use another method than the
     // one that chose the route. The request is rejected if that would bypass `key.required`.
+    let head = request_head(&context.inbound);
     admitted.admission = config
         .routes
         .check_method_override(&head, admitted.admission);
@@ -202,8 +202,7 @@ pub(super) async fn admit(
         .cancel
         .admit(&admitted.route.policy, admitted.admission);
 
-    access.recent_answers =
-        recent_answers(config, &admitted.route, &admitted.admission, head.headers);
+    access.recent_answers = recent_answers(config, &admitted.route, &admitted.admission, headers);
     admitted
 }
 
@@ -248,7 +247,7 @@ fn start_span(
         template: route.template(),
         is_tls: context.client.is_encrypted(),
         version: request.version,
-        started: context.arrived,
+        started: context.inbound.arrived,
     })
 }
 

@@ -27,7 +27,7 @@ pub use self::{
 };
 use super::{
     digest::Digest,
-    header_names::{Kind, Name, is_common, selects_operation},
+    header_names::{overrides_method, selects_operation},
     keyring::HashKey,
 };
 use crate::idempotency::{
@@ -225,7 +225,7 @@ pub(crate) fn is_multipart(headers: &HeaderMap) -> bool {
 pub(crate) fn overriding_methods(headers: &HeaderMap) -> impl Iterator<Item = Method> + '_ {
     headers
         .keys()
-        .filter(|name| !is_common(name.as_str()) && Name::new(name).is(Kind::MethodOverride))
+        .filter(|name| overrides_method(name.as_str()))
         .flat_map(|name| headers.get_all(name))
         .flat_map(|value| value.as_bytes().split(|&byte| byte == b','))
         .map(|element| element.trim_ascii().to_ascii_uppercase())

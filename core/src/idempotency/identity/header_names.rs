@@ -513,7 +513,17 @@ pub fn is_credential_header(name: &HeaderName) -> bool {
 /// header is part of every fingerprint.
 pub fn selects_operation(name: &str) -> bool {
     let is = |kind| Name::new(name).is(kind);
-    !is_common(name) && (is(Kind::Operation) || is(Kind::MethodOverride))
+    may_select_operation(name) && (is(Kind::Operation) || is(Kind::MethodOverride))
+}
+
+/// Returns whether the lowercase header `name` is a method override.
+pub(crate) fn overrides_method(name: &str) -> bool {
+    may_select_operation(name) && Name::new(name).is(Kind::MethodOverride)
+}
+
+/// Rules out the headers of most requests, without a search of the table.
+fn may_select_operation(name: &str) -> bool {
+    !is_common(name) && name != "authorization"
 }
 
 /// Returns a digest of the table with its conditions, and of the cookies. A record without a key

@@ -173,7 +173,9 @@ impl NominatedHeaders {
 
 /// Returns whether the header `name` is hop-by-hop in every message.
 pub fn is_hop_by_hop(name: &HeaderName) -> bool {
-    HOP_BY_HOP.contains(&name.as_str())
+    // Unlike `contains`, this is unrolled into comparisons with constants.
+    let name = name.as_str();
+    HOP_BY_HOP.into_iter().any(|known| known == name)
 }
 
 /// Returns whether no peer's header `name` is forwarded, in any spelling of a CGI-style server.

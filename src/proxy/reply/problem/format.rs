@@ -22,6 +22,11 @@ pub(crate) enum ProblemFormat {
 
 impl ProblemFormat {
     pub(crate) fn for_request(headers: &HeaderMap) -> Self {
+        // This runs for every request that is passed through, and the usual values need no parsing.
+        let mut lines = headers.get_all(header::ACCEPT).iter();
+        if lines.all(|line| line == "*/*" || line == "application/json") {
+            return Self::Json;
+        }
         AcceptedTypes::of(headers).format()
     }
 
