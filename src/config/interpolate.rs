@@ -19,7 +19,7 @@ use super::{
     sink::Sink,
     value::{ParseError, Span},
 };
-use crate::{file_error, text_file::Text};
+use crate::{file_error, telemetry::unsafe_text::is_invisible, text_file::Text};
 
 /// Size limit for `${file:PATH}`, which is intended for secrets.
 const MAX_FILE_BYTES: u64 = 64 * 1024;
@@ -46,7 +46,7 @@ pub(super) fn interpolate(
             Ok(expanded) => {
                 *text = expanded.whole.expanded.clone().into();
                 for reference in &expanded.references {
-                    warn_of_whitespace(reference, &span, sink);
+                    warn_of_hidden_characters(reference, &span, sink);
                 }
 
                 // Later diagnostics show the reference instead of the value, which may be a secret.
@@ -76,20 +76,32 @@ pub(super) fn interpolate(
     }
 }
 
-/// Warns of whitespace that the configuration file does not show, such as a blank line after a
-/// secret. It is not trimmed, because the API may use the same bytes.
-fn warn_of_whitespace(reference: &Expansion, span: &Span, sink: &mut Sink) {
+/// Warns of characters that the configuration file does not show, such as a blank line after a
+/// secret. They are not removed, because the API may use the same bytes.
+fn warn_of_hidden_characters(reference: &Expansion, span: &Span, sink: &mut Sink) {
     let Expansion { written, expanded } = reference;
 
     // A text of several lines, such as PEM or a page, is not compared with anything.
     let trimmed = expanded.trim();
-    if trimmed == expanded || trimmed.contains('\n') {
+    if trimmed.contains('\n') {
         return;
     }
 
-    let message = format!("the value of `{written}` starts or ends with whitespace");
-    let hint = "a space or a blank line is part of the value; remove it unless it is meant to be";
-    sink.warning(Some(span.clone()), message).hint(hint);
+    if trimmed != expanded {
+        let message = format!("the value of `{written}` starts or ends with whitespace");
+        let hint =
+            "a space or a blank line is part of the value; remove it unless it is meant to be";
+        sink.warning(Some(span.clone()), message).hint(hint);
+    }
+    if let Some(code) = trimmed
+        .chars()
+        .find(|&one| is_invisible(one))
+        .map(u32::from)
+    {
+        let message = format!("the value of `{written}` has the invisible character U+{code:04X}");
+        let hint = "it is part of the value; remove it unless it is meant to be";
+        sink.warning(Some(span.clone()), message).hint(hint);
+    }
 }
 
 fn reject_string(span: Span, failure: FailedReference, sink: &mut Sink) {

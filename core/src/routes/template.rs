@@ -415,6 +415,8 @@ fn check_characters(source: &str) -> Result<(), String> {
             '?' => "`?`: only the path is matched",
             '#' => "`#`: only the path is matched",
             ';' => "`;parameters`: they are removed before matching",
+            // Pasted text can have these. The route would look right, and never match.
+            '\u{200B}' | '\u{2060}' | '\u{FEFF}' => "a zero-width space or a byte order mark",
             _ if character.is_whitespace() || character.is_control() => {
                 "whitespace or control characters"
             }

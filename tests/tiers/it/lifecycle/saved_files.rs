@@ -154,6 +154,34 @@ fn whitespace_around_a_secret_is_kept_with_a_warning() {
     config.start().send(&payment).assert_executed(201);
 }
 
+/// Such a route would never match, and its retries would execute again.
+#[test]
+fn invisible_character_in_a_route_is_named() {
+    let check_route = |selector: &str, value: &str| {
+        let route = format!("name = 'hook'\n{selector}");
+        let config = Proxy::builder(&Upstream::payments()).route(&route);
+        fs::write(config.dir().join("s"), value).unwrap();
+        check(&config)
+    };
+
+    for (value, code) in [
+        ("abc\u{200B}\n", "U+200B"),
+        ("\u{FEFF}\u{FEFF}abc", "U+FEFF"),
+    ] {
+        let in_path = check_route("path = '/hook/${file:s}'", value);
+        assert!(in_path.contains("not valid"), "{in_path}");
+
+        let in_when = check_route("path = '/hook'\nwhen = ['header:X-T=${file:s}']", value);
+        for output in [in_path, in_when] {
+            assert!(output.contains(&format!("character {code}")), "{output}");
+            assert!(!output.contains("abc"), "{output}");
+        }
+    }
+
+    let output = check_route("path = '/hook\u{200B}'", "");
+    assert!(output.contains("zero-width space"), "{output}");
+}
+
 fn openapi(document: &[u8]) -> String {
     let config = Proxy::builder(&Upstream::payments());
     config.write();
