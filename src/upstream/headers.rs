@@ -181,7 +181,7 @@ pub(crate) fn rewrite_request(
         let decremented = decrement_max_forwards(received);
         headers.try_insert(header::MAX_FORWARDS, decremented)?;
     }
-    if hop.received.peer == PeerKind::Trusted {
+    if hop.received.peer == PeerKind::Trusted && headers.contains_key(forwarded::X_FORWARDED_FOR) {
         placeholder::replace_unusable_address(headers)?;
     }
     forwarded::add_hop(headers, hop, settings)?;
@@ -314,7 +314,7 @@ fn is_server_wide_options(parts: &request::Parts) -> bool {
 #[must_use]
 pub(crate) fn insert_record_id(headers: &mut HeaderMap, id: &RecordId) -> Option<()> {
     let name = const { HeaderName::from_static(RECORD_ID_HEADER) };
-    let value = HeaderValue::try_from(id.to_string()).ok()?;
+    let value = HeaderValue::try_from(hex::encode(id.0)).ok()?;
     headers.try_insert(name, value).ok()?;
     Some(())
 }

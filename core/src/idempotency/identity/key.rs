@@ -118,7 +118,7 @@ impl IdempotencyKey {
 
     fn unquote(value: &[u8]) -> Result<String, KeyError> {
         let value = trim_ows(value);
-        if !value.iter().all(|byte| matches!(byte, b' '..=b'~')) {
+        if has_byte(value, |byte| !matches!(byte, b' '..=b'~')) {
             return Err(KeyError::Charset);
         }
         if value.ends_with(CANCEL_SUFFIX.as_bytes()) {
@@ -256,8 +256,7 @@ fn is_ulid(text: &[u8]) -> bool {
 /// Parses an unquoted key: visible ASCII except for the structured field delimiters.
 fn parse_bare(value: &[u8]) -> Result<String, KeyError> {
     // Delimiters are checked before spaces, so that `a, b` is reported as a list.
-    let is_delimiter = |byte: &u8| matches!(byte, b'"' | b',' | b';' | b'\\');
-    if value.iter().any(is_delimiter) {
+    if has_byte(value, |byte| matches!(byte, b'"' | b',' | b';' | b'\\')) {
         return Err(KeyError::Malformed);
     }
     if value.contains(&b' ') {
@@ -265,6 +264,11 @@ fn parse_bare(value: &[u8]) -> Result<String, KeyError> {
     }
 
     String::from_utf8(value.to_vec()).map_err(|_| KeyError::Charset)
+}
+
+/// Unlike `any`, this has no early exit, so the compiler can test many bytes at once.
+fn has_byte(value: &[u8], test: impl Fn(u8) -> bool) -> bool {
+    value.iter().fold(false, |found, &byte| found | test(byte))
 }
 
 /// Parses a structured field string (RFC 9651 §4.2.5). Parameters are rejected rather than ignored,
