@@ -4,21 +4,24 @@
 
 use std::{
     io::{self, BufWriter, Write},
-    iter,
+    mem,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering::SeqCst},
-        mpsc::{self, Receiver, SyncSender},
     },
     thread::{self, Thread},
     time::{Duration, Instant},
 };
 
+use parking_lot::{Condvar, Mutex};
 use tokio::{sync::watch, time::timeout};
 use tracing_subscriber::fmt::MakeWriter;
 
 /// The maximum number of queued lines: a few megabytes, or several seconds of heavy traffic.
 const QUEUE_CAPACITY: usize = 8192;
+
+/// How much of its memory a buffer of lines keeps after a burst.
+const KEPT_BYTES: usize = 256 << 10;
 
 /// Linux's `PIPE_BUF`. A larger write to a pipe can be interleaved with the output of another
 /// process.
@@ -33,13 +36,12 @@ const MAX_WAIT: Duration = Duration::from_secs(1);
 
 /// Returns a queue whose lines a new thread writes to `out`.
 pub(super) fn start_writer(out: impl Write + Send + 'static) -> (Queue, FlushGuard) {
-    let (lines, receiver) = mpsc::sync_channel(QUEUE_CAPACITY);
     let (publish, progress) = watch::channel(Progress::default());
-    let counts = Arc::<Counts>::default();
+    let channel = Arc::<Channel>::default();
 
     let output = Output {
         out: BufWriter::with_capacity(BATCH_BYTES, out),
-        counts: Arc::clone(&counts),
+        channel: Arc::clone(&channel),
         reported: 0,
         is_failing: false,
         failed_lines: 0,
@@ -48,13 +50,12 @@ pub(super) fn start_writer(out: impl Write + Send + 'static) -> (Queue, FlushGua
     };
     let writer = thread::Builder::new()
         .name("log".to_owned())
-        .spawn(move || output.run(&receiver))
+        .spawn(move || output.run())
         .expect("a new process can start a thread");
 
     let queue = Queue {
-        lines,
+        channel,
         writer: writer.thread().clone(),
-        counts,
         progress,
     };
     (queue.clone(), FlushGuard(queue))
@@ -63,40 +64,47 @@ pub(super) fn start_writer(out: impl Write + Send + 'static) -> (Queue, FlushGua
 /// The logger's end of the queue.
 #[derive(Clone, Debug)]
 pub(super) struct Queue {
-    lines: SyncSender<Vec<u8>>,
+    channel: Arc<Channel>,
     writer: Thread,
-    counts: Arc<Counts>,
     progress: watch::Receiver<Progress>,
 }
 
 #[derive(Debug, Default)]
-struct Counts {
-    /// The number of lines that were queued or dropped.
-    offered: AtomicUsize,
-    dropped: AtomicUsize,
+struct Channel {
+    lines: Mutex<Lines>,
+    not_empty: Condvar,
     /// The position of the last line that took longer than [`MAX_WAIT`]. The log counts as stalled
     /// until that line is written.
     overdue: AtomicUsize,
 }
 
+/// The queued lines share one buffer. An allocation for each, which another thread frees, would
+/// cost more than to format it.
+#[derive(Debug, Default)]
+struct Lines {
+    text: Vec<u8>,
+    /// The number of lines in `text`.
+    waiting: usize,
+    /// The number of lines that were ever queued.
+    queued: usize,
+    dropped: usize,
+}
+
 impl Queue {
     /// Returns a receipt for the line that `log` adds to this queue, and ends the writer's pause.
     pub(super) fn track(&self, log: impl FnOnce()) -> Receipt {
-        let dropped = self.dropped_lines();
+        let dropped = self.channel.lines.lock().dropped;
         let failures = self.progress.borrow().failures;
         log();
         self.writer.unpark();
 
+        let lines = self.channel.lines.lock();
         Receipt {
             queue: self.clone(),
-            position: self.counts.offered.load(SeqCst).saturating_sub(dropped),
-            may_be_dropped: self.dropped_lines() != dropped,
+            position: lines.queued,
+            may_be_dropped: lines.dropped != dropped,
             failures,
         }
-    }
-
-    fn dropped_lines(&self) -> usize {
-        self.counts.dropped.load(SeqCst)
     }
 }
 
@@ -108,12 +116,17 @@ impl<'a> MakeWriter<'a> for Queue {
     }
 }
 
-/// The logger writes each line with one call.
+/// The logger writes each line with one call, and a line feed only at its end.
 impl Write for &Queue {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        self.counts.offered.fetch_add(1, SeqCst);
-        if self.lines.try_send(line.to_vec()).is_err() {
-            self.counts.dropped.fetch_add(1, SeqCst);
+        let mut lines = self.channel.lines.lock();
+        if lines.waiting < QUEUE_CAPACITY {
+            lines.text.extend_from_slice(line);
+            lines.waiting += 1;
+            lines.queued += 1;
+            self.channel.not_empty.notify_one();
+        } else {
+            lines.dropped += 1;
         }
         Ok(line.len())
     }
@@ -146,7 +159,7 @@ impl Receipt {
     /// Returns whether the line is known to be written. Waits up to [`MAX_WAIT`], unless the log is
     /// stalled already.
     pub(super) async fn wait_until_written(mut self) -> bool {
-        let (overdue, progress) = (&self.queue.counts.overdue, &mut self.queue.progress);
+        let (overdue, progress) = (&self.queue.channel.overdue, &mut self.queue.progress);
 
         let is_stalled = progress.borrow().written < overdue.load(SeqCst);
         if is_stalled || self.may_be_dropped {
@@ -186,7 +199,7 @@ impl Drop for FlushGuard {
 struct Output<W: Write> {
     /// After a failure, it keeps what it has not written. Only the lines that do not fit are lost.
     out: BufWriter<W>,
-    counts: Arc<Counts>,
+    channel: Arc<Channel>,
     /// Whether the last write to `out` has failed.
     is_failing: bool,
     /// The number of lines that were lost because `out` has failed.
@@ -198,14 +211,15 @@ struct Output<W: Write> {
 }
 
 impl<W: Write> Output<W> {
-    fn run(mut self, lines: &Receiver<Vec<u8>>) {
-        while let Ok(first) = lines.recv() {
-            // Under sustained overload the queue is never empty, but losses must still be reported.
-            for line in iter::once(first)
-                .chain(lines.try_iter())
-                .take(QUEUE_CAPACITY)
-            {
-                let result = self.add_line(&line);
+    fn run(mut self) {
+        let mut text = Vec::new();
+        loop {
+            self.receive(&mut text);
+
+            let mut start = 0;
+            for line_feed in memchr::memchr_iter(b'\n', &text) {
+                let result = self.add_line(&text[start..=line_feed]);
+                start = line_feed + 1;
                 self.lines_received += 1;
                 self.failed_lines += usize::from(result.is_err());
             }
@@ -219,6 +233,17 @@ impl<W: Write> Output<W> {
 
             thread::park_timeout(PAUSE);
         }
+    }
+
+    /// Waits for a line, and then replaces `text` with all queued lines.
+    fn receive(&self, text: &mut Vec<u8>) {
+        text.clear();
+        text.shrink_to(KEPT_BYTES);
+
+        let (mut lines, not_empty) = (self.channel.lines.lock(), &self.channel.not_empty);
+        not_empty.wait_while(&mut lines, |lines| lines.waiting == 0);
+        mem::swap(text, &mut lines.text);
+        lines.waiting = 0;
     }
 
     fn add_line(&mut self, line: &[u8]) -> io::Result<()> {
@@ -246,7 +271,7 @@ impl<W: Write> Output<W> {
     }
 
     fn report_lost_lines(&mut self) {
-        let total = self.counts.dropped.load(SeqCst) + self.failed_lines;
+        let total = self.channel.lines.lock().dropped + self.failed_lines;
         let lost = total - self.reported;
         self.reported = total;
 
@@ -268,11 +293,17 @@ mod tests {
 
     use super::*;
 
+    impl Queue {
+        fn dropped_lines(&self) -> usize {
+            self.channel.lines.lock().dropped
+        }
+    }
+
     /// Nothing reads the pipe until the end, so the pipe and then the queue fill up. Logging must
     /// drop lines instead of waiting, and the lines that were queued must arrive in order.
     #[test]
     fn stalled_writer_blocks_neither_logging_nor_exit() {
-        const LINES: usize = 20_000;
+        const LINES: usize = 30_000;
         let (reader, pipe) = io::pipe().unwrap();
         let (queue, flush_guard) = start_writer(pipe);
 
@@ -301,7 +332,8 @@ mod tests {
     async fn receipt_is_negative_for_a_dropped_line_and_positive_after_recovery() {
         let (mut reader, pipe) = io::pipe().unwrap();
         let (queue, _flush_guard) = start_writer(pipe);
-        let log = || queue.make_writer().write_all(&[b'x'; 200]).unwrap();
+        let line = "x".repeat(200) + "\n";
+        let log = || queue.make_writer().write_all(line.as_bytes()).unwrap();
         assert!(queue.track(log).wait_until_written().await);
 
         while queue.dropped_lines() < QUEUE_CAPACITY {
@@ -310,7 +342,7 @@ mod tests {
         assert!(!queue.track(log).wait_until_written().await);
 
         thread::spawn(move || io::copy(&mut reader, &mut io::sink()));
-        let queued = queue.counts.offered.load(SeqCst) - queue.dropped_lines();
+        let queued = queue.channel.lines.lock().queued;
         let mut progress = queue.progress.clone();
         progress
             .wait_for(|now| now.written == queued)
