@@ -20,6 +20,8 @@ SMALL = Request(
 )
 LARGE_64K = replace(SMALL, path="/large/64k")
 LARGE_1M = replace(SMALL, path="/large/1m")
+# This one gets its response only after its whole body, which shadow mode needs in order to observe it.
+UPLOAD = replace(SMALL, path="/upload")
 # This one gets no response. See `Upstream.holding`.
 HELD = replace(SMALL, path="/held")
 
@@ -36,6 +38,8 @@ SITE = """
     location = /health {{ access_log {health_log} newline; return 200; }}
     location = /me {{ return 200 '{user}'; }}
     location = /200 {{ return 200 '{{"id":"{padding}"}}'; }}
+    # `return` does not wait for the request's body, but `mirror` does.
+    location = /upload {{ mirror /me; client_body_buffer_size 2m; }}
     location = /held {{ proxy_pass http://127.0.0.1:{silent_port}; proxy_read_timeout 10m; }}
     {payment}
     # nginx rejects a POST to a static file. Serve the file anyway.
@@ -64,6 +68,7 @@ class Upstream:
 
         root = workspace.new_path("files")
         (root / "large").mkdir(parents=True)
+        (root / "upload").write_text("x" * 200)
         (root / "large/64k").write_text("x" * (64 << 10))
         (root / "large/1m").write_text("x" * (1 << 20))
 

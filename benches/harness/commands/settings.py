@@ -1,4 +1,4 @@
-"""Measures the CPU that a setting adds: the access log, a key in the body, and shadow mode. Takes about three minutes."""
+"""Measures the CPU that the access log, a key in the body and shadow mode add. Takes about two minutes."""
 
 import argparse
 from contextlib import ExitStack
@@ -6,19 +6,31 @@ from dataclasses import replace
 
 from harness.cli import add_parts, add_rounds, run_parts
 from harness.formats import FORMATS
-from harness.load import LARGE_BODY_CONNECTIONS, Load, Measurement, side_by_side
+from harness.load import LARGE_BODY_CONNECTIONS, Keys, Load, Measurement, Totals, side_by_side
 from harness.payment import PAYMENT, WITHOUT_LOOKUP
 from harness.report import cpu_ratio, median, section, table
 from harness.stores import Redis
-from harness.testbed import PLAIN, Testbed
-from harness.upstream import SMALL
+from harness.testbed import PLAIN, Proxy, Testbed
+from harness.upstream import UPLOAD
 
 SIZES = {"1 KB": 1000, "60 KB": 60_000, "1 MB": 990_000}
 
 # wrk can vary only a header, so that is a part of each key in the body, and makes it new.
-IN_BODY = {"defaults.key.sources": [["header:Idempotency-Key", "json:/id"]]}
-SHADOW = {"defaults.mode": "shadow"}
+IN_BODY: dict[str, object] = {"defaults.key.sources": [["header:Idempotency-Key", "json:/id"]]}
+SHADOW: dict[str, object] = {"defaults.mode": "shadow"}
 KEYS = {"in the body": IN_BODY, "shadow mode": SHADOW, "in the body, shadow mode": IN_BODY | SHADOW}
+
+
+class RecordedLoad(Load):
+    """Ends only when each request has a record, because shadow mode may parse a body after its response."""
+
+    def send(self, server: Proxy, keys: Keys) -> Totals:
+        store = server.store
+        assert store
+        before = store.count()
+        totals: Totals = super().send(server, keys)
+        server.process.wait_until(lambda: store.count() >= before + totals.requests, "record each request")
+        return totals
 
 
 def access_log(options: argparse.Namespace) -> str:
@@ -35,8 +47,8 @@ def keys(options: argparse.Namespace) -> str:
     rows = []
     for label, size in SIZES.items():
         body = json.encode(json.fields(size) | {"id": "event-1"})
-        request = replace(SMALL.with_header("Content-Type", json.content_type), body=body)
-        load = Load(options.seconds, request, connections=LARGE_BODY_CONNECTIONS)
+        request = replace(UPLOAD.with_header("Content-Type", json.content_type), body=body)
+        load = RecordedLoad(options.seconds, request, connections=LARGE_BODY_CONNECTIONS)
 
         in_header, *others = measure(load, [normalized | settings for settings in ({}, *KEYS.values())], options)
         rows += [row(f"{label}, {name}", runs, in_header) for name, runs in zip(KEYS, others, strict=True)]
@@ -48,7 +60,7 @@ PARTS = {"log": access_log, "keys": keys}
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_parts(parser, PARTS)
-    add_rounds(parser, rounds=15, seconds=2)
+    add_rounds(parser, rounds=15, seconds=1)
 
 
 def main(options: argparse.Namespace) -> None:
