@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from harness.cli import add_parts, add_rounds, run_parts
 from harness.formats import FORMATS
-from harness.load import LARGE_BODY_CONNECTIONS, Keys, Load, Measurement, Totals, side_by_side
+from harness.load import LARGE_BODY_CONNECTIONS, Case, Keys, Load, Measurement, Totals, alternate, side_by_side
 from harness.payment import PAYMENT, WITHOUT_LOOKUP
 from harness.report import cpu_ratio, median, section, table
 from harness.stores import Redis
@@ -34,10 +34,14 @@ class RecordedLoad(Load):
 
 
 def access_log(options: argparse.Namespace) -> str:
-    without, with_log = measure(
-        Load(options.seconds, PAYMENT), [WITHOUT_LOOKUP | {"log.level": "warn"}, WITHOUT_LOOKUP], options
-    )
-    return section("A usual payment", table([row("with the access log", with_log, without)]))
+    # The cases take turns, because on a shared core the log's thread would be woken less often.
+    with ExitStack() as stack:
+        cases = {
+            level: Case(start(stack, WITHOUT_LOOKUP | {"log.level": level}, options)) for level in ("warn", "info")
+        }
+        runs = alternate(cases, Load(options.seconds, PAYMENT), options.rounds)
+    text: str = section("A usual payment", table([row("with the access log", runs["info"], runs["warn"])]))
+    return text
 
 
 def keys(options: argparse.Namespace) -> str:
@@ -50,7 +54,9 @@ def keys(options: argparse.Namespace) -> str:
         request = replace(UPLOAD.with_header("Content-Type", json.content_type), body=body)
         load = RecordedLoad(options.seconds, request, connections=LARGE_BODY_CONNECTIONS)
 
-        in_header, *others = measure(load, [normalized | settings for settings in ({}, *KEYS.values())], options)
+        with ExitStack() as stack:
+            proxies = [start(stack, normalized | settings, options) for settings in ({}, *KEYS.values())]
+            in_header, *others = side_by_side([(load, proxy) for proxy in proxies], options.rounds)
         rows += [row(f"{label}, {name}", runs, in_header) for name, runs in zip(KEYS, others, strict=True)]
     return section("JSON, relative to an enforced key in a header", table(rows))
 
@@ -69,12 +75,10 @@ def main(options: argparse.Namespace) -> None:
         print(text)
 
 
-def measure(load: Load, variants: list[dict[str, object]], options: argparse.Namespace) -> list[list[Measurement]]:
-    """Returns the rounds of each variant of the settings."""
-    with ExitStack() as stack:
-        testbeds = [stack.enter_context(Testbed(options.binary)) for _ in variants]
-        proxies = [bed.oncegate(Redis(bed), settings) for bed, settings in zip(testbeds, variants, strict=True)]
-        return side_by_side([(load, proxy) for proxy in proxies], options.rounds)
+def start(stack: ExitStack, settings: dict[str, object], options: argparse.Namespace) -> Proxy:
+    testbed = stack.enter_context(Testbed(options.binary))
+    proxy: Proxy = testbed.oncegate(Redis(testbed), settings)
+    return proxy
 
 
 def row(case: str, runs: list[Measurement], baseline: list[Measurement]) -> dict[str, object]:
