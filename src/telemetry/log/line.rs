@@ -78,7 +78,7 @@ pub(super) fn write_text_field(
 }
 
 /// The object of tracing-subscriber's flattened JSON format. Every request has a line, and that
-/// format takes several times as long, because it escapes each name and value byte by byte.
+/// format takes longer, because it escapes each name and value byte by byte.
 struct JsonLine(String);
 
 impl JsonLine {

@@ -79,7 +79,7 @@ struct Channel {
 }
 
 /// The queued lines share one buffer. An allocation for each, which another thread frees, would
-/// cost more than to format it.
+/// be a large part of what a line costs.
 #[derive(Debug, Default)]
 struct Lines {
     text: Vec<u8>,
