@@ -20,6 +20,7 @@ const TOLERANCE_PERCENT: u64 = 3;
 const FILE_HEADER: &str = "\
 # User-space instructions per request (x86-64, Cargo profile `profiling`). Valgrind does not emulate the SHA extensions,
 # so hashing is overstated. benches/count fails if a count rises by more than 3%.
+# The counts of requests with a key include the sender hash, which keeps a response from being replayed to another user.
 # Update this file with `benches/count --write`, in a separate commit that explains the change.
 ";
 
