@@ -98,10 +98,12 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     }
 
     let needs_identity = decision.lookup == Some(Lookup::Unanswered);
-    let (Outcome::Protected(protection), false) = (&outcome, needs_identity) else {
-        return Err(CliError::failed(
-            "cannot probe: the request has no record ID; see the lines above",
-        ));
+    let protection = match &outcome {
+        Outcome::Protected(protection) if !needs_identity => protection,
+        Outcome::Protected(_) | Outcome::Rejected(_) | Outcome::PassedThrough(_) => {
+            let message = "cannot probe: the request has no record ID; see the lines above";
+            return Err(CliError::failed(message));
+        }
     };
     let probe_exit = send_probe(args, &decision, &protection.identity)?;
     Ok(explanation_exit.or(probe_exit))

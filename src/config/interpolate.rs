@@ -93,11 +93,9 @@ fn warn_of_hidden_characters(reference: &Expansion, span: &Span, sink: &mut Sink
             "a space or a blank line is part of the value; remove it unless it is meant to be";
         sink.warning(Some(span.clone()), message).hint(hint);
     }
-    if let Some(code) = trimmed
-        .chars()
-        .find(|&one| is_invisible(one))
-        .map(u32::from)
-    {
+
+    if let Some(invisible) = trimmed.chars().find(|&character| is_invisible(character)) {
+        let code = u32::from(invisible);
         let message = format!("the value of `{written}` has the invisible character U+{code:04X}");
         let hint = "it is part of the value; remove it unless it is meant to be";
         sink.warning(Some(span.clone()), message).hint(hint);

@@ -296,10 +296,8 @@ async fn await_response(
     };
 
     let status = result.as_ref().ok().map(|sent| sent.response.status());
-    let (metrics, elapsed) = (
-        context.config.route_metrics(context.route()),
-        started.elapsed(),
-    );
+    let elapsed = started.elapsed();
+    let metrics = context.config.route_metrics(context.route());
     metrics.upstream.get(status.into()).observe(elapsed);
     access.timings.upstream += elapsed;
 

@@ -30,7 +30,8 @@ pub(crate) struct Emitter {
     method: Method,
     /// The start of the request's path, if `log.path` is set.
     path: Option<Box<str>>,
-    /// `None` without a line, or if the request came over a Unix socket and no header names it.
+    /// The client's address. It is `None` if the access log is off, or if the request came over a
+    /// Unix socket and no header gives the address.
     client: Option<IpAddr>,
     unrouted_metrics: Arc<RouteMetrics>,
     /// The response status, once the response head is ready.
